@@ -29,7 +29,12 @@ export class ApiError extends Error {
   }
 }
 
-export const accept = { json: 'application/json', table: TABLE, yaml: 'application/yaml' };
+export const accept = { json: 'application/json', table: TABLE };
+
+/** @type {(error?: {code?: number} | null) => boolean} */
+export const isForbidden = (error) => error?.code === 403;
+/** @type {(error: {code?: number}) => boolean} Whether the same request may soon succeed. */
+export const isPassing = ({ code }) => !code || code === 429 || code >= 500;
 
 let unauthorized = () => {};
 
@@ -135,17 +140,6 @@ export async function getContexts() {
 /** The same list with the last known health. It never waits for a cluster. */
 export const getHealth = async (signal) => (await get('/console/health', { signal })).contexts;
 
-/** Selects all namespaces if the user may list pods in all of them, else the user's own namespace. */
-export async function settle() {
-  if (sessionStorage.getItem(NAMESPACE) !== null) return;
-  try {
-    await get('/api/v1/pods?limit=1');
-    chooseNamespace('');
-  } catch (error) {
-    if (error.code === 403) chooseNamespace(home);
-  }
-}
-
 /** Sets the token for future requests. */
 export function sign(token) {
   if (token) sessionStorage.setItem(TOKEN, token);
@@ -156,6 +150,9 @@ export const hasToken = () => sessionStorage.getItem(TOKEN) !== null;
 
 /** The namespace that is shown; empty for all. */
 export const namespace = () => sessionStorage.getItem(NAMESPACE) ?? '';
+export const isNamespaceChosen = () => sessionStorage.getItem(NAMESPACE) !== null;
+/** The namespace of the kubeconfig. */
+export const homeNamespace = () => home;
 export const chooseNamespace = (name) => sessionStorage.setItem(NAMESPACE, name);
 
 /** The authorization header. */
@@ -166,7 +163,7 @@ export function credentials() {
 
 const json = (answer) => answer.json();
 
-async function ask(method, path, { body, type, as = accept.json, signal } = {}, read = (answer) => answer) {
+async function ask(method, path, { body, type, as = accept.json, signal, isRead = method === 'GET' } = {}, read = (answer) => answer) {
   const headers = { Accept: as, ...credentials() };
   if (body !== undefined) headers['Content-Type'] = type ?? accept.json;
   const request = { method, headers, body, signal, credentials: 'same-origin', cache: 'no-store' };
@@ -182,7 +179,7 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
     if (answer.status === 401 && !isTunneled(path)) unauthorized();
     throw new ApiError(answer.status, status);
   };
-  if (method === 'GET') return fetchWithRetry(path, request, handle);
+  if (isRead) return fetchWithRetry(path, request, handle);
   try {
     return await handle(await send(path, request));
   } catch (error) {
@@ -192,21 +189,25 @@ async function ask(method, path, { body, type, as = accept.json, signal } = {}, 
 }
 
 export const get = (path, options) => ask('GET', path, options, json);
-export const getText = (path, options) => ask('GET', path, options, (answer) => answer.text());
 export const post = (path, object) => ask('POST', path, { body: object && JSON.stringify(object) }, json);
-export const remove = (path) => ask('DELETE', path, {}, json);
-export const put = (path, body, type, as) => ask('PUT', path, { body, type, as }, (answer) => answer.text());
+export const remove = (path, options) => ask('DELETE', path, { body: JSON.stringify(options) }, json);
+/** Sends a merge patch (RFC 7386). */
+export const patch = (path, change) => ask('PATCH', path, { body: JSON.stringify(change), type: 'application/merge-patch+json' }, json);
 
-/** Sends a merge patch (RFC 7386), or a JSON patch (RFC 6902) if `change` is an array. */
-export function patch(path, change) {
-  const type = Array.isArray(change) ? 'application/json-patch+json' : 'application/merge-patch+json';
-  return ask('PATCH', path, { body: JSON.stringify(change), type }, json);
+/**
+ * Runs an operation that the command line has too, such as `apply`, with the user's permissions.
+ * @type {(name: string, input: Record<string, unknown>, signal?: AbortSignal) => Promise<any>}
+ */
+export function operate(name, input, signal) {
+  const isRead = ['show', 'rollout', 'revisions', 'drain-plan'].includes(name) || input.dryRun === true || (name === 'apply' && !input.seen);
+  return ask('POST', `/phalanx/v1/operations/${name}`, { body: JSON.stringify(input), signal, isRead }, json);
 }
 
 /**
  * Yields the lines of a streaming response in batches. Calls `begun` when the response starts, if that can be detected.
+ * A last line without an end may have been cut off, so it goes to `unended` instead.
  */
-export async function* lines(path, options) {
+export async function* lines(path, { unended, ...options }) {
   let rest = '';
   // Over HTTP/1, a browser allows six connections to one origin across all tabs, so use WebSockets there.
   for await (const text of location.protocol === 'http:' ? messages(path, options) : pieces(path, options)) {
@@ -214,7 +215,7 @@ export async function* lines(path, options) {
     rest = parts.pop();
     if (parts.length > 0) yield parts;
   }
-  if (rest) yield [rest];
+  if (rest) unended?.(rest);
 }
 
 async function* pieces(path, { begun = () => {}, ...options }) {
@@ -348,4 +349,5 @@ export function pageOf(kind, space, name) {
 export const listPageOf = ({ group, plural }) => `#/list/${encodeURIComponent(group || 'core')}/${encodeURIComponent(plural)}`;
 
 export const POD = { group: '', version: 'v1', plural: 'pods', kind: 'Pod', namespaced: true };
+export const SERVICE = { group: '', version: 'v1', plural: 'services', kind: 'Service', namespaced: true };
 export const NODE = { group: '', version: 'v1', plural: 'nodes', kind: 'Node', namespaced: false };

@@ -1,58 +1,60 @@
-// The page that applies manifests. The server parses them, and a dry run previews the result.
+// The page that applies manifests. It sends the text as it is, and applies only what it has previewed.
 
-import { accept, ApiError, credentials, fetchWithRetry, kindOf, namespace, pageOf, pathOf } from "./api.js";
+import { context, namespace, operate, pageOf } from "./api.js";
 import { act, fill, h } from "./dom.js";
-import { documents, isCompose } from "./yaml.js";
+import { changes } from "./edit.js";
 
-const TYPE = 'application/apply-patch+yaml';
-const PARAMETERS = 'fieldManager=console&fieldValidation=Strict';
+const DRAFT = `phalanx-draft/${context ?? ''}`;
 
-/** Applies a manifest and returns whether the object was created. Applying is idempotent, so retries are safe. */
-function send(path, body, isDryRun) {
-  const headers = { Accept: accept.json, 'Content-Type': TYPE, ...credentials() };
-  const request = { method: 'PATCH', headers, body, cache: 'no-store' };
-  return fetchWithRetry(`${path}?${PARAMETERS}${isDryRun ? '&dryRun=All' : ''}`, request, async (answer) => {
-    if (answer.ok) return answer.status === 201;
-    throw new ApiError(answer.status, await answer.json().catch(() => null));
-  });
+/** @type {(result: Record<string, any>, isPreview: boolean) => HTMLElement} */
+function item({ error, display, action, warnings, before, after, unchecked, ...object }, isPreview) {
+  if (error) return h('li', { class: 'trouble' }, h('p', null, error));
+
+  const exists = !isPreview || action !== 'created';
+  const tense = action === 'unchanged' ? 'is ' : 'would be ';
+  return h('li', null,
+    h('p', null, exists ? h('a', { href: pageOf(object, object.namespace, object.name) }, display) : display, ' ', isPreview && tense, action),
+    [...warnings, unchecked].filter(Boolean).map((line) => h('p', { class: 'hint' }, line)),
+    isPreview && changes(before ?? '', after ?? ''));
 }
 
-/** Applies one document and returns a list item with the result. */
-async function one({ text, apiVersion, kind: name, name: called, namespace: space }, isDryRun) {
-  if (!name && isCompose(text)) {
-    return h('li', { class: 'trouble' }, 'This is a Compose file, and the console applies only Kubernetes manifests. Save it as compose.yaml, and run ',
-      h('code', null, 'phalanx apply -f compose.yaml'), ' in its directory.');
-  }
-
-  const about = `${name || 'Not a manifest'} ${called}`.trim();
-  try {
-    if (!name || !apiVersion) throw new Error(`it needs a line that starts with “${name ? 'apiVersion' : 'kind'}:”`);
-    const [version, group = ''] = apiVersion.split('/').reverse();
-    const known = await kindOf(group, name);
-    if (!known) throw new Error(`the cluster serves no ${name} of ${apiVersion}`);
-    if (!called) throw new Error('metadata.name is missing');
-    const place = known.namespaced ? space || namespace() || 'default' : '';
-    // Use the manifest's API version, not the preferred one.
-    const isNew = await send(pathOf({ ...known, version }, place, called), text, isDryRun);
-    const done = isDryRun ? (isNew ? 'would be created' : 'would be configured') : (isNew ? 'was created' : 'was configured');
-    return h('li', null, isDryRun && isNew ? about : h('a', { href: pageOf(known, place, called) }, about), ` ${done}.`);
-  } catch (error) {
-    return h('li', { class: 'trouble' }, `${about}: ${error.message}`);
-  }
-}
-
-export async function apply(place) {
+/** @param {HTMLElement} place */
+export function apply(place) {
+  const space = namespace() || 'default';
   const result = h('ul', { class: 'applied', 'aria-live': 'polite' });
-  const area = h('textarea', { class: 'yaml', 'aria-label': 'Manifests', spellcheck: 'false', rows: 24,
-    placeholder: 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\n---\n…', oninput: () => fill(result) });
-  const each = (isDryRun) => async () => {
-    const all = documents(area.value);
-    if (all.length === 0) throw new Error('There is nothing to apply yet.');
+  /** What the preview on the page was made against. */
+  let seen = [];
+
+  const oninput = () => {
+    confirm.hidden = true;
     fill(result);
-    // Apply in order, because later objects may depend on earlier ones.
-    for (const document of all) result.append(await one(document, isDryRun));
+    try {
+      sessionStorage.setItem(DRAFT, area.value);
+    } catch {
+      // The text exceeds the quota, and an earlier draft must not come back in its place.
+      sessionStorage.removeItem(DRAFT);
+    }
   };
-  place.append(h('div', { class: 'row' }, h('h1', null, 'Apply'), act('Check', each(true)), act('Apply', each(false), { class: 'main' })),
-    h('p', { class: 'hint' }, 'Manifests as YAML, separated by ---. Existing objects are updated to match.'), result, area);
+  const area = h('textarea', { class: 'yaml', 'aria-label': 'Manifests', spellcheck: 'false', rows: 24, oninput,
+    value: sessionStorage.getItem(DRAFT) ?? '', placeholder: 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: settings\n---\n…' });
+
+  async function send(isPreview) {
+    if (result.getAttribute('aria-busy')) return;
+    const text = area.value;
+    confirm.hidden = true;
+    fill(result).setAttribute('aria-busy', 'true');
+    const { documents } = await operate('apply', { text, namespace: space, seen: isPreview ? undefined : seen })
+      .catch((error) => ({ documents: [{ error: error.message }] }));
+    result.removeAttribute('aria-busy');
+    if (isPreview && text !== area.value) return;
+
+    seen = documents.map((one) => (one.error || one.unchecked ? null : one.seen));
+    confirm.hidden = !isPreview || documents.every(({ error }) => error);
+    fill(result, documents.map((one) => item(one, isPreview)));
+  }
+
+  const confirm = act('Apply', () => send(false), { class: 'main', hidden: true });
+  place.append(h('div', { class: 'row' }, h('h1', null, 'Apply'), act('Check', () => send(true)), confirm),
+    h('p', { class: 'hint' }, `Manifests as YAML or JSON. Those without a namespace go to ${space}. Check shows what would change.`), result, area);
   area.focus();
 }

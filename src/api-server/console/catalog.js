@@ -11,6 +11,8 @@ import { compare, firstOf } from "./cells.js";
 
 export const OBJECTS_MAX = 20_000;
 export const REQUESTS_MAX = 400;
+/** The beginning of the reason for a kind that the user may not list. */
+export const FORBIDDEN = 'Not permitted';
 const PAGE_ROWS = 500;
 /** A browser has six connections to one origin, and other tabs need some. */
 const READERS = 4;
@@ -116,7 +118,7 @@ export class Catalog {
   #reasonOf(kind, error) {
     if (error.name === 'TimeoutError') return 'No response';
     if (error.code !== 403) return error.message;
-    return kind.namespaced && !this.namespace ? 'No permission for all namespaces (choose one)' : 'No permission';
+    return kind.namespaced && !this.namespace ? `${FORBIDDEN} in all namespaces (choose one)` : FORBIDDEN;
   }
 }
 

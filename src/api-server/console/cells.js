@@ -114,3 +114,6 @@ export function selectorText(selector) {
   const labels = Object.entries(selector.matchLabels ?? {}).map(([key, value]) => `${key}=${value}`);
   return [...labels, ...(selector.matchExpressions ?? []).map((one) => OPERATORS[one.operator]?.(one) ?? one.key)].join();
 }
+
+/** @type {(pod: {spec: object}) => {name: string}[]} All containers of a pod, the ordinary ones first. */
+export const containersOf = ({ spec }) => ['containers', 'initContainers', 'ephemeralContainers'].flatMap((list) => spec[list] ?? []);

@@ -4,6 +4,7 @@
 import { context, getHealth } from "./api.js";
 import { fill, h, text } from "./dom.js";
 import { poll } from "./live.js";
+import { noteOf, report } from "./slot.js";
 
 const POLL_MS = 500;
 
@@ -46,20 +47,16 @@ function card({ name, aliases, server, user }) {
   } };
 }
 
-export async function overview(place, signal, contexts) {
+export function overview(place, signal, contexts) {
   const cards = new Map(contexts.map((one) => [one.name, card(one)]));
-  const trouble = h('p', { class: 'trouble', role: 'alert' });
-  fill(place, h('h1', null, 'Clusters'), trouble,
+  const note = noteOf();
+  fill(place, h('h1', null, 'Clusters'), note,
     h('div', { class: 'clusters' }, [...cards.values()].map(({ element }) => element)));
-  await poll(POLL_MS, signal, async () => {
-    try {
-      for (const { name, health } of await getHealth(signal)) cards.get(name)?.show(health);
-      text(trouble, '');
-    } catch (error) {
-      // A stale state must not look current.
-      for (const one of cards.values()) one.show({ state: 'Unknown' });
-      text(trouble, error.message);
-    }
-    trouble.hidden = trouble.textContent === '';
+  poll(POLL_MS, signal, async () => {
+    for (const { name, health } of await getHealth(signal)) cards.get(name)?.show(health);
+  }, (error) => {
+    report(note, error);
+    // A stale state must not look current.
+    if (error) for (const one of cards.values()) one.show({ state: 'Unknown' });
   });
 }

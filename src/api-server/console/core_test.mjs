@@ -9,12 +9,12 @@ import { Frames } from './frames.js';
 import { between, summarizeLinks } from './mesh.js';
 import { fromEvents, loadFailures, newest, others, storeFailures } from './failure_history.js';
 import { Liveness } from './liveness.js';
+import { lineOf, LogCursor } from './log_cursor.js';
 import { barsOf, placeMarks } from './plot.js';
 import { portsOf } from './probe.js';
 import { routesOf } from './routes.js';
 import { Stopwatch } from './stopwatch.js';
 import { Visits } from './visits.js';
-import { documents, isCompose, sameButStatus, withoutManagedFields, withVersionOf } from './yaml.js';
 
 /** @type {(host?: string, path?: string, options?: object) => string | undefined} The link of an Ingress with one route. */
 function linkOf(host, path, { pathType = 'Prefix', address = { ip: '192.0.2.1' }, tls, annotations } = {}) {
@@ -35,6 +35,16 @@ const namedRow = (name) => ({ object: { kind: 'PartialObjectMetadata', metadata:
 
 /** @type {(fields?: object) => object} The status of a cluster in which n2 has these fields. */
 const statusWith = (fields) => ({ leader: 'n1', nodes: [{ name: 'n2', state: 'Ready', running: true, answers: true, ...fields }] });
+
+/** @type {(...streams: string[][]) => string[]} What a log shows of these streams, whose lines are `SECOND WORDS`. */
+function resumed(...streams) {
+  const cursor = new LogCursor();
+  return streams.flatMap((stream) => {
+    cursor.resume();
+    const { fresh, isAfterGap } = cursor.take(stream.map((line) => lineOf(`2026-01-01T00:00:0${line.replace(' ', 'Z ')}`)));
+    return [...(isAfterGap ? ['gap'] : []), ...fresh.map(({ words }) => words)];
+  });
+}
 
 const tests = {
   'a route links to the scheme and port that serve it'() {
@@ -68,7 +78,7 @@ const tests = {
       });
 
       assert.ok(requests <= REQUESTS_MAX && catalog.entries.length <= OBJECTS_MAX + rows.length);
-      assert.match(catalog.gaps.map(({ kind, reason }) => `${kind.kind}: ${reason}`).join(), /^Role: No permission,Pod: Too many/);
+      assert.match(catalog.gaps.map(({ kind, reason }) => `${kind.kind}: ${reason}`).join(), /^Role: Not permitted,Pod: Too many/);
       assert.equal(catalog.find('WEB', 1).first[0].kind.kind, 'Service');
       assert.equal(catalog.find('shop service/web', 1).count, 1);
     }
@@ -88,11 +98,6 @@ const tests = {
     assert.deepEqual(asked, ['/api/v1/namespaces/shop/secrets?limit=500&brief=true&includeObject=None']);
   },
 
-  'Compose files are told from manifests'() {
-    for (const text of ['name: a\nservices:\n  kind:\n', '  services: {}', '{"services": {}}', 'include:\n- a.yaml']) assert.ok(isCompose(text), text);
-    for (const text of ['apiVersion: v1\ndata:\n  services: a', '{"kind":"A","services":1}', 'a: b']) assert.ok(!isCompose(text), text);
-  },
-
   'a row keeps its cells and metadata'() {
     const columns = ['Name', 'Ready', 'Status', 'Node'].map((name) => ({ name }));
     const row = (status, ready = '1/1', more = {}) => rowOf(columns, {
@@ -110,13 +115,6 @@ const tests = {
     assert.equal(state('ContainerCreating', '0/1'), 'waiting');
     assert.equal(state('Completed', '0/1'), 'done');
     assert.deepEqual(['pod-10', 'pod-9'].sort(compare), ['pod-9', 'pod-10']);
-  },
-
-  'documents are split, each with its kind, name and namespace'() {
-    const text = '# first\n---\napiVersion: "v1" # old\nkind: \'Pod\'\nmetadata:\n    labels:\n        name: no\n    name: a#b\n'
-      + 'spec:\n    name: no\n--- # next\nkind: Node\nmetadata:\n  namespace: # none\n  name: n1\n---\n\n';
-    assert.deepEqual(documents(text).map(({ text, ...head }) => head), [
-      { apiVersion: 'v1', kind: 'Pod', name: 'a#b', namespace: '' }, { apiVersion: '', kind: 'Node', name: 'n1', namespace: '' }]);
   },
 
   'a label selector is formatted as a query parameter'() {
@@ -379,15 +377,6 @@ const tests = {
     assert.deepEqual(hunks(diff('1\n2\n3\n4\n5\n6', '1\n2\n3\n4\n5\nsix')), [null, [' ', '3'], [' ', '4'], [' ', '5'], ['-', '6'], ['+', 'six']]);
   },
 
-  'a status change during an edit is no conflict'() {
-    const text = (version, replicas, ready) => ['data:', '  resourceVersion: mine', 'metadata:', '  name: a', `  resourceVersion: "${version}"`,
-      'spec:', `  replicas: ${replicas}`, 'status:', '  conditions:', `  - ready: ${ready}`, ''].join('\n');
-    assert.ok(sameButStatus(text(7, 1, 0), text(9, 1, 1)));
-    assert.ok(!sameButStatus(text(7, 1, 0), text(9, 2, 1)));
-    assert.equal(withVersionOf(text(7, 3, 0), text(9, 1, 1)), text(9, 3, 0));
-    assert.equal(withVersionOf('kind: X\n', text(9, 1, 1)), 'kind: X\n');
-  },
-
   'pods are labeled with their workload'() {
     const pod = (kind, name) => displayName({ name: 'web-1', owner: kind && { kind, name } });
     assert.equal(pod('ReplicaSet', 'web-front-5bd94647b6'), 'web-front');
@@ -408,12 +397,17 @@ const tests = {
     assert.ok(['', '<unknown>', '5', 'web'].every((text) => Number.isNaN(secondsOf(text))));
   },
 
-  'managedFields is removed, and similar text is kept'() {
-    const text = ['apiVersion: v1', 'data:', '  managedFields: mine', 'metadata:', '  managedFields:', '  - apiVersion: v1',
-      '    fieldsV1:', '      f:data: {}', '  name: a', 'spec:', '  a: 1', ''].join('\n');
-    const cut = ['apiVersion: v1', 'data:', '  managedFields: mine', 'metadata:', '  name: a', 'spec:', '  a: 1', ''].join('\n');
-    assert.equal(withoutManagedFields(text), cut);
-    assert.equal(withoutManagedFields(cut), cut);
+  'a resumed log shows each line once, also among equal timestamps'() {
+    assert.deepEqual(resumed(['1.5 a', '2 b'], ['1.5 a', '2.000 b', '2 b', '2.000000001 c']), ['a', 'b', 'b', 'c']);
+    assert.deepEqual(resumed(['2 c'], ['1 a', '2 b', '2 c', '2 d']), ['c', 'd'], 'the tail began among equal timestamps');
+    assert.deepEqual(resumed(['2.2 a', '2.1 b'], ['2.2 a', '2.1 b', '2.0 c']), ['a', 'b', 'c'], 'the times are out of order');
+    assert.deepEqual(resumed(['1 a', '2 b'], ['1 a'], ['1 a', '2 b', '3 c']), ['a', 'b', 'c'], 'the second stream broke too');
+  },
+
+  'a log has a gap if its last line does not come again'() {
+    assert.deepEqual(resumed(['1 a'], ['5 b'], ['5 b', '6 c']), ['a', 'gap', 'b', 'c']);
+    assert.deepEqual(resumed(['1 haconnection lost'], ['1 half', '2 b']), ['haconnection lost', 'gap', 'half', 'b']);
+    assert.equal(lineOf('connection lost'), null);
   },
 };
 

@@ -1,67 +1,67 @@
 // The cards that only one kind has: the routes of an Ingress, the storage and backups of a claim, the keys of a Secret.
 
-import { get, NODE, pageOf, pathOf, POD, query } from "./api.js";
-import { age, definitions, h, renew, rowsOf } from "./dom.js";
-import { poll } from "./live.js";
+import { get, isForbidden, NODE, pageOf, pathOf, POD, query, SERVICE } from "./api.js";
+import { ago, definitions, h, rowsOf } from "./dom.js";
+import { mirror, poll } from "./live.js";
 import { routesOf } from "./routes.js";
+import { card, slot } from "./slot.js";
 
-/** @typedef {Record<string, any>} ApiObject */
-/** @typedef {(object: ApiObject, signal: AbortSignal) => HTMLElement | Promise<HTMLElement>} Card */
+/** @typedef {import('./subject.js').ApiObject} ApiObject */
+/** @typedef {import('./subject.js').Subject} Subject */
+/** @typedef {import('./live.js').Mirror} Mirror */
+/** @typedef {(object: ApiObject) => HTMLElement} Card */
 
-const REFRESH_MS = 2_000;
+/** Each listing runs restic on a server. */
+const BACKUPS_MS = 300_000;
 const BACKUPS_SHOWN = 50;
-/** The number of pods in which a claim's node is looked for. */
-const PODS_MAX = 100;
-const SERVICE = { group: '', version: 'v1', plural: 'services', namespaced: true };
-export const VOLUME = { group: '', version: 'v1', plural: 'persistentvolumes' };
+const VOLUME = { group: '', version: 'v1', plural: 'persistentvolumes' };
 const CLASS = { group: 'storage.k8s.io', version: 'v1', plural: 'storageclasses' };
 const BACKUP = 'phalanx.dev/backup';
 const BACKUP_STATUS = 'phalanx.dev/backup-status';
 const REPLICATION = 'phalanx.dev/replication';
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB'];
 
-/**
- * Keeps the cards of this kind up to date, if it has any.
- * @param {HTMLElement} place
- * @param {AbortSignal} signal
- * @param {{group: string, kind: string}} kind
- * @param {() => ApiObject} known returns the latest version of the object
- */
-export function details(place, signal, kind, known) {
-  /** @type {Record<string, Card[]>} */
-  const cards = {
-    'networking.k8s.io/Ingress': [routes],
-    '/PersistentVolumeClaim': [
-      cached(storage, 10_000, (claim) => claim.metadata.resourceVersion),
-      // Each listing runs restic on a server.
-      cached(backups, 300_000, (claim) => claim.metadata.annotations?.[BACKUP_STATUS]),
-    ],
-    '/Secret': [keys],
-  };
+/** @type {(subject: Subject, signal: AbortSignal) => HTMLElement[]} The cards of this kind, if it has any. */
+export function details(subject, signal) {
+  if (subject.is('', 'PersistentVolumeClaim')) return [followStorage(subject, signal), followBackups(subject, signal)];
 
-  for (const card of cards[`${kind.group}/${kind.kind}`] ?? []) {
-    const slot = h('div', { class: 'stack' });
-    place.append(slot);
-    poll(REFRESH_MS, signal, async () => renew(slot, await card(known(), signal)));
-  }
+  const draw = { 'networking.k8s.io/Ingress': routes, '/Secret': keys }[`${subject.kind.group}/${subject.kind.kind}`];
+  const shown = slot();
+  if (draw) subject.each(signal, (object) => shown.show(draw(object)));
+  return [shown.element];
 }
 
-/**
- * Reuses a card that sends requests, until it is `ms` old or its version changes.
- * @param {Card} card
- * @param {number} ms
- * @param {(object: ApiObject) => string | undefined} versionOf
- * @returns {Card}
- */
-function cached(card, ms, versionOf) {
-  let last = null;
-  return async (object, signal) => {
-    const version = versionOf(object);
-    if (!last || last.version !== version || Date.now() > last.expires) {
-      last = { version, element: await card(object, signal), expires: Date.now() + ms };
+/** @type {(subject: Subject, signal: AbortSignal) => HTMLElement} */
+function followStorage(subject, signal) {
+  const shown = slot('Storage');
+  const named = (kind, name) => (name ? mirror(pathOf(kind), { name, signal }, draw) : { items: [] });
+  const volumes = named(VOLUME, subject.object.spec.volumeName);
+  const classes = named(CLASS, subject.object.spec.storageClassName);
+  let pods = null;
+
+  function draw() {
+    // Users of one namespace may not read volumes, so the node is that of a pod.
+    if (subject.object.spec.volumeName && (volumes.error || volumes.items) && !nodeOfVolume(volumes.items?.[0])) {
+      pods ??= mirror(pathOf(POD, subject.namespace), { selector: { fieldSelector: 'status.phase=Running' }, signal }, draw);
     }
-    return last.element;
-  };
+    shown.show(storage(subject.object, volumes, classes, pods));
+    shown.failed([volumes, classes, pods].map((one) => one?.error).find((error) => error && !isForbidden(error)));
+  }
+
+  subject.each(signal, draw);
+  return shown.element;
+}
+
+/** @type {(subject: Subject, signal: AbortSignal) => HTMLElement} */
+function followBackups(subject, signal) {
+  const shown = slot('Backups');
+  const again = poll(BACKUPS_MS, signal, async () => shown.show(await backups(subject.object, signal)), shown.failed);
+  let last = subject.object.metadata.annotations?.[BACKUP_STATUS];
+  subject.each(signal, ({ metadata }) => {
+    if (last !== metadata.annotations?.[BACKUP_STATUS]) again();
+    last = metadata.annotations?.[BACKUP_STATUS];
+  });
+  return shown.element;
 }
 
 /** @type {Card} */
@@ -88,35 +88,34 @@ function keys({ type, data }) {
   return rowsOf('Keys', ['Key', 'Size'], rows, { hint: `${rows.length > 0 ? '' : 'None. '}The type is ${type}.` });
 }
 
-/** @type {Card} */
-async function storage(claim, signal) {
+/** @type {(claim: ApiObject, volumes: Mirror, classes: Mirror, pods: Mirror | null) => HTMLElement} */
+function storage(claim, volumes, classes, pods) {
   const { metadata, spec, status = {} } = claim;
-  // Users of one namespace may read neither volumes nor classes.
-  const read = (kind, name) => (name ? get(pathOf(kind, '', name), { signal }).catch(() => null) : null);
-  const volume = await read(VOLUME, spec.volumeName);
-  const storageClass = await read(CLASS, spec.storageClassName);
+  const volume = volumes.items?.[0];
+  const storageClass = classes.items?.[0];
+  const unread = ({ error }, what) => isForbidden(error) && h('span', { class: 'forbidden' }, `Not permitted to read its ${what}`);
   const link = (kind, name, isReadable) => (isReadable ? h('a', { href: pageOf(kind, '', name) }, name) : name);
 
   const requested = spec.resources?.requests?.storage;
   const size = status.capacity?.storage ?? requested;
-  const node = spec.volumeName && (nodeOfVolume(volume) ?? await nodeOfPods(claim, signal));
+  const node = spec.volumeName && (nodeOfVolume(volume) ?? nodeOfPods(claim, pods?.items));
   const record = recordOf(volume);
 
   const choice = metadata.annotations?.[BACKUP] ?? storageClass?.metadata.annotations?.[BACKUP];
   const { madeS, verifiedS, failure, isDefault } = backupStatusOf(claim);
   const schedule = (choice ? choice === 'true' : isDefault) ? 'on' : 'off';
 
-  return h('section', { class: 'card' }, h('h2', null, 'Storage'), definitions([
+  return card('Storage', definitions([
     ['Size', size === requested ? size : `${size} (${requested} requested)`],
     ['State', status.phase],
-    ['Node', node ? link(NODE, node, volume) : spec.volumeName ? 'unknown' : 'none yet'],
-    record && ['Standby', standby(record)],
+    ['Node', node ? link(NODE, node, volume) : unread(volumes, 'volume') || (spec.volumeName ? 'unknown' : 'none yet')],
+    (record || isForbidden(volumes.error)) && ['Standby', unread(volumes, 'volume') || standby(record)],
     spec.volumeName && ['Volume', link(VOLUME, spec.volumeName, volume)],
     spec.storageClassName && ['Class', link(CLASS, spec.storageClassName, storageClass)],
     ['Access', spec.accessModes?.join(', ')],
-    ['Scheduled backups', !choice && spec.storageClassName && !storageClass ? 'as set by its class' : schedule],
-    ['Last backup', madeS ? `${age(madeS * 1_000)} ago` : 'never'],
-    verifiedS && ['Last verified', `${age(verifiedS * 1_000)} ago`],
+    ['Scheduled backups', !choice && spec.storageClassName && !storageClass ? unread(classes, 'class') || 'as set by its class' : schedule],
+    ['Last backup', madeS ? [ago(madeS * 1_000), ' ago'] : 'never'],
+    verifiedS && ['Last verified', [ago(verifiedS * 1_000), ' ago']],
     failure && ['Last attempt', h('span', { class: 'trouble' }, `failed: ${failure}`)],
   ]));
 }
@@ -128,15 +127,15 @@ async function storage(claim, signal) {
  */
 function standby({ standby: { node }, state, aloneSinceS }) {
   if (state === 'Paired') return `${node}, current`;
-  const since = aloneSinceS ? ` for ${age(aloneSinceS * 1_000)}` : '';
-  return h('span', { class: 'trouble' }, state === 'Alone' ? `${node}, not current${since}` : `${node}, possibly not current`);
+  const since = aloneSinceS ? [' for ', ago(aloneSinceS * 1_000)] : '';
+  return h('span', { class: 'trouble' }, state === 'Alone' ? [`${node}, not current`, since] : `${node}, possibly not current`);
 }
 
 /**
  * @param {ApiObject | null} volume
  * @returns {ApiObject | null} which copies a replicated volume has
  */
-export function recordOf(volume) {
+function recordOf(volume) {
   try {
     return JSON.parse(volume.metadata.annotations[REPLICATION]);
   } catch {
@@ -160,32 +159,31 @@ function nodeOfVolume(volume) {
 /**
  * The node of a running pod that mounts the claim.
  * @param {ApiObject} claim
- * @param {AbortSignal} signal
- * @returns {Promise<string | undefined>}
+ * @param {ApiObject[] | null | undefined} pods
+ * @returns {string | undefined}
  */
-async function nodeOfPods({ metadata }, signal) {
-  const path = pathOf(POD, metadata.namespace) + query({ fieldSelector: 'status.phase=Running', limit: PODS_MAX });
-  const pods = await get(path, { signal }).catch(() => null);
+function nodeOfPods({ metadata }, pods) {
   const isClaim = (volume) => volume.persistentVolumeClaim?.claimName === metadata.name;
-  return pods?.items.find(({ spec }) => spec.volumes?.some(isClaim))?.spec.nodeName;
+  return pods?.find(({ spec }) => spec.volumes?.some(isClaim))?.spec.nodeName;
 }
 
-/** @type {Card} */
+/** @type {(claim: ApiObject, signal: AbortSignal) => Promise<HTMLElement>} */
 async function backups(claim, signal) {
   const { name, namespace, uid } = claim.metadata;
-  const card = (rows, hint) => rowsOf('Backups', ['Snapshot', 'Made', 'Size'], rows, { style: 'backups', hint });
+  const table = (rows, hint) => rowsOf('Backups', ['Snapshot', 'Made', 'Size'], rows, { style: 'backups', hint });
 
   let listed;
   try {
     listed = await get(`/phalanx/v1/volume-backups/${encodeURIComponent(namespace)}${query({ claim: name })}`, { signal });
   } catch (error) {
-    return card([], `Not available: ${error.message}`);
+    if (isForbidden(error)) throw error;
+    return table([], `Not available: ${error.message}`);
   }
 
   const [problem] = Object.values(listed.unreadable ?? {});
-  if (problem) return card([], `Not available: ${problem}`);
+  if (problem) return table([], `Not available: ${problem}`);
   if (listed.items.length === 0) {
-    return card([], ['None. To save a local-path volume: ', h('code', null, `phalanx volume backup ${name} -n ${namespace}`)]);
+    return table([], ['None. To save a local-path volume: ', h('code', null, `phalanx volume backup ${name} -n ${namespace}`)]);
   }
 
   const { broken = [] } = backupStatusOf(claim);
@@ -194,7 +192,7 @@ async function backups(claim, signal) {
     new Date(timeS * 1_000).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' }),
     typeof bytes === 'number' ? sizeText(bytes) : '–',
   ]);
-  return card(rows, rows.length < listed.items.length && `The newest ${rows.length} of ${listed.items.length}.`);
+  return table(rows, rows.length < listed.items.length && `The newest ${rows.length} of ${listed.items.length}.`);
 }
 
 /**

@@ -129,14 +129,14 @@ export function act(label, work, attributes) {
   return button;
 }
 
-/** Asks the user to confirm an irreversible action. */
-export function askToConfirm(question, yes) {
+/** Asks the user to confirm an irreversible action. `details` appear below the question. */
+export function askToConfirm(question, yes, details = null) {
   return new Promise((resolve) => {
     const dialog = h('dialog', { 'aria-label': question, onclose: () => {
       dialog.remove();
       resolve(dialog.returnValue === 'yes');
     } },
-    h('p', null, question),
+    h('p', null, question), details,
     h('p', { class: 'row' },
       h('button', { type: 'button', onclick: () => dialog.close('') }, 'Cancel'),
       h('button', { type: 'button', class: 'danger', onclick: () => dialog.close('yes') }, yes)));
@@ -158,8 +158,18 @@ export function duration(ms) {
   return parts.slice(first, first + 2).filter(([count]) => count > 0).map(([count, name]) => `${count}${name}`).join(' ');
 }
 
+/** @type {(time: string | number) => HTMLElement} An age that `tick` keeps current. */
+export function ago(time) {
+  return Object.assign(h('time', null, age(time)), { since: time });
+}
+
+/** Updates all ages on the page. */
+export function tick() {
+  for (const element of document.body.querySelectorAll('time')) text(element, age(element.since));
+}
+
 /** Formats the time elapsed since an API timestamp or a time in ms. */
-export function age(time) {
+function age(time) {
   const ms = Date.now() - (typeof time === 'number' ? time : Date.parse(time));
   return Number.isNaN(ms) ? '' : ms < 1000 ? 'now' : duration(Math.floor(ms / 1000) * 1000).replace('.00', '');
 }

@@ -1,91 +1,77 @@
 // The YAML view and editor. A dry run shows the changes as the server would store them before they are saved.
 
-import { accept, getText, put } from "./api.js";
+import { operate } from "./api.js";
 import { diff, hunks } from "./diff.js";
-import { act, fill, h, notify } from "./dom.js";
-import { sameButStatus, withoutManagedFields, withVersionOf } from "./yaml.js";
+import { act, fill, h, notify, text } from "./dom.js";
+import { folded, slot } from "./slot.js";
 
-const CHECKED = 'fieldValidation=Strict';
-/** The number of attempts to save an object whose status keeps changing. */
-const TRIES = 4;
-
-/**
- * The YAML view of the object at `path`. `editable` enables the editor. `apart` means that status is a subresource,
- * which edits never write.
- */
-export function yaml(path, editable, apart) {
-  const shown = h('div');
-  const place = h('details', { class: 'card', ontoggle: () => place.open && !shown.firstChild && read() },
-    h('summary', null, h('h2', null, 'YAML')), shown);
-  const fail = (error) => fill(shown, h('p', { class: 'trouble', role: 'alert' }, error.message));
-
-  async function read() {
-    try {
-      const text = withoutManagedFields(await getText(path, { as: accept.yaml }));
-      fill(shown, h('div', { class: 'row' }, editable && h('button', { type: 'button', onclick: () => edit(text) }, 'Edit'),
-        act('Copy', async () => {
-          await navigator.clipboard.writeText(text);
-          return 'Copied.';
-        }),
-        h('button', { type: 'button', onclick: read }, 'Reload')), h('pre', { class: 'yaml', tabindex: 0 }, text));
-    } catch (error) {
-      fail(error);
-    }
-  }
-
-  function edit(before) {
-    const area = h('textarea', { class: 'yaml', 'aria-label': 'YAML', spellcheck: 'false',
-      rows: Math.min(40, before.split('\n').length + 2), oninput: () => {
-      save.hidden = true;
-      fill(result);
-    } });
-    area.value = before;
-    const result = h('div', { 'aria-live': 'polite' });
-    /** If only the status has changed on the server, moves the edit to the current resourceVersion and returns true. */
-    const renew = async () => {
-      const now = withoutManagedFields(await getText(path, { as: accept.yaml }));
-      if (!apart || !sameButStatus(before, now)) return false;
-      area.value = withVersionOf(area.value, now);
-      before = now;
-      return true;
-    };
-    const send = async (parameters, tries = TRIES) => {
-      try {
-        return withoutManagedFields(await put(`${path}?${parameters}`, area.value, accept.yaml, accept.yaml));
-      } catch (error) {
-        if (error.code === 409 && tries > 1 && await renew().catch(() => false)) return send(parameters, tries - 1);
-        save.hidden = true;
-        fill(result, h('div', { class: 'trouble', role: 'alert' },
-          h('p', null, error.code === 409 ? 'The object has changed since you opened it. Copy your changes, then cancel and edit it again.' : error.message),
-          error.causes?.length > 1 && h('ul', null, error.causes.map((cause) => h('li', null, `${cause.field}: ${cause.message}`)))));
-        return null;
-      }
-    };
-    const check = act('Check', async () => {
-      const after = await send(`dryRun=All&${CHECKED}`);
-      if (after === null) return;
-      const lines = hunks(diff(before, after));
-      save.hidden = lines.length === 0;
-      fill(result, lines.length === 0 ? h('p', { class: 'hint' }, 'The server would change nothing.') : changes(lines));
-    });
-    const save = act('Save', async () => {
-      if (await send(CHECKED) === null) return null;
-      await read();
-      return 'Saved.';
-    }, { class: 'main', hidden: true });
-    fill(shown, h('div', { class: 'row' }, check, save, h('button', { type: 'button', onclick: read }, 'Cancel')), result, area);
-    area.focus();
-    notify('Press Check to preview your changes as the server would store them.');
-  }
-
-  return place;
-}
-
+const REREAD_MS = 60_000;
 const WORDS = { '+': 'added: ', '-': 'removed: ' };
 
-/** Renders the result of `hunks`. */
-export function changes(lines) {
-  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Changes' }, lines.map((line) => (line === null
+/** @type {(subject: import('./subject.js').Subject, signal: AbortSignal) => HTMLElement} */
+export function yaml(subject, signal) {
+  const { path, kind } = subject;
+  const shown = slot();
+  const editing = h('div');
+  let latest = null;
+
+  const edit = () => {
+    shown.element.hidden = true;
+    editor(editing, path, latest, () => {
+      fill(editing);
+      shown.element.hidden = false;
+    });
+  };
+  const copy = async () => {
+    await navigator.clipboard.writeText(latest.yaml);
+    return 'Copied.';
+  };
+  // Only the text is replaced, so that a change takes neither a click nor the focus from the buttons.
+  const source = h('pre', { class: 'yaml', tabindex: 0 });
+  const view = h('div', null, h('div', { class: 'row' }, kind.verbs.includes('update') && act('Edit', edit), act('Copy', copy)), source);
+  const target = { ...shown, show: () => shown.element.contains(view) || shown.show(view) };
+
+  return folded('YAML', signal, [shown.element, editing], (whileOpen) => subject.derive(target, REREAD_MS, whileOpen, async () => {
+    latest = await operate('show', { path }, whileOpen);
+    text(source, latest.yaml);
+  }));
+}
+
+/** @type {(place: HTMLElement, path: string, opened: {yaml: string, seen: string}, close: () => void) => void} */
+function editor(place, path, { yaml: original, seen }, close) {
+  const result = h('div', { 'aria-live': 'polite' });
+  const reset = (...content) => {
+    save.hidden = true;
+    fill(result, content);
+  };
+  const area = h('textarea', { class: 'yaml', 'aria-label': 'YAML', spellcheck: 'false', value: original,
+    rows: Math.min(40, original.split('\n').length + 2), oninput: () => reset() });
+  const send = (dryRun) => operate('edit', { path, text: area.value, seen, dryRun }).catch((error) => {
+    const conflict = 'The object has changed since you opened it. Copy your changes, then cancel and edit it again.';
+    reset(h('p', { class: 'trouble', role: 'alert' }, error.code === 409 ? conflict : error.message));
+  });
+
+  const check = act('Check', async () => {
+    const checked = area.value;
+    const answer = await send(true);
+    if (!answer || area.value !== checked) return;
+    save.hidden = answer.before === answer.after;
+    fill(result, save.hidden ? h('p', { class: 'hint' }, 'The server would change nothing.') : changes(answer.before, answer.after));
+  });
+  const save = act('Save', async () => {
+    if (!await send(false)) return null;
+    close();
+    return 'Saved.';
+  }, { class: 'main', hidden: true });
+
+  fill(place, h('div', { class: 'row' }, check, save, act('Cancel', close)), result, area);
+  area.focus();
+  notify('Press Check to preview your changes as the server would store them.');
+}
+
+/** @type {(before: string, after: string) => HTMLElement} */
+export function changes(before, after) {
+  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Changes' }, hunks(diff(before, after)).map((line) => (line === null
     ? h('div', { class: 'hint' }, '⋯')
     : h('div', { class: { '+': 'added', '-': 'removed' }[line[0]] }, h('span', { class: 'unseen' }, WORDS[line[0]]), `${line[0]} ${line[1]}`))));
 }

@@ -84,14 +84,11 @@ export function storeFailures(cluster, failures) {
   }
 }
 
-/**
- * Returns the cluster's UID and its known failures. Without the permissions, returns only this browser's records, or
- * none.
- */
+/** Returns the cluster's UID, its known failures, and the error if its history cannot be read. */
 export async function loadFailures(signal) {
   const asked = ['/api/v1/namespaces/kube-system', `/api/v1/namespaces/default/events${query(LOST)}`];
-  const [home, events] = await Promise.all(asked.map((path) => get(path, { signal }).catch(() => null)));
+  const [home, events] = await Promise.all(asked.map((path) => get(path, { signal }).catch((error) => ({ error }))));
   const cluster = home?.metadata?.uid ?? '';
   const measured = cluster ? storedOf(cluster) : [];
-  return { cluster, failures: [...measured, ...others(fromEvents(events?.items ?? []), measured)] };
+  return { cluster, error: events.error, failures: [...measured, ...others(fromEvents(events?.items ?? []), measured)] };
 }

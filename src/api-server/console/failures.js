@@ -3,6 +3,7 @@
 
 import { duration, fill, h, text } from "./dom.js";
 import { loadFailures, newest, others, storeFailures } from "./failure_history.js";
+import { noteOf, report } from "./slot.js";
 
 /** The label for each kind of failure. */
 export const CAUSES = { kill: 'killed', unplug: 'unplugged', stop: 'stopped', partition: 'partitioned', lost: 'lost' };
@@ -16,19 +17,21 @@ const COLUMNS = ['Machine', 'Cause', 'Pods lost', 'Detected after', 'Replaced af
  * In the result, `stopwatch` and `list` are elements. `paint()` draws all changes, and `paintList()` only the list.
  * `hint(words)` sets the text shown until a machine fails, and `outcome(words)` the text that follows a recovery.
  * `announce(words)` sends text to screen readers. `areKnown()` returns whether the list has entries. `load()` adds
- * the earlier failures.
+ * the earlier failures. `deny(error)` says that failures cannot be timed, because machines or pods may not be read.
  */
 export function failures(watch, requests, signal) {
   const clock = h('strong', { class: 'clock' }, '0.00 s');
   const caption = h('span', null, 'No machine has failed since this page was opened.');
   const liveRegion = h('span', { class: 'unseen', role: 'status' });
   const past = h('tbody');
-  const list = h('section', { class: 'card', hidden: true }, h('h2', null, 'Machine failures'),
+  const [denial, unread] = [noteOf(), noteOf()];
+  const stopwatch = h('div', { class: 'wide' }, clock, caption, liveRegion);
+  const list = h('section', { class: 'card', hidden: true }, h('h2', null, 'Machine failures'), unread,
     h('div', { class: 'scroll' }, h('table', null,
       h('thead', null, h('tr', null, COLUMNS.map((name) => h('th', { scope: 'col' }, name)))),
       past)));
   let painted = '';
-  let listed = '';
+  let listed = null;
   let outcome = '';
   let ticking = false;
   let checkedAt = 0;
@@ -36,7 +39,7 @@ export function failures(watch, requests, signal) {
 
   /** Draws the list. Each failure counts the requests that started before all pods were Ready again. */
   function paintList() {
-    const now = watch.runs.map((run) => {
+    const now = (denial.hidden ? watch.runs : []).map((run) => {
       // Store wall-clock time, because `performance.now()` is meaningless after this page closes.
       run.when ??= Date.now() - Math.round(performance.now() - run.at);
       return { ...run, ...requests.between(run.at, run.at + (run.ready ?? Infinity)), isOpen: run.ready === null && !run.gaveUp };
@@ -50,7 +53,7 @@ export function failures(watch, requests, signal) {
     if (rows.join() === listed) return;
     listed = rows.join();
     storeFailures(before.cluster, now);
-    list.hidden = rows.length === 0;
+    list.hidden = rows.length === 0 && unread.hidden;
     fill(past, rows.map((row) => h('tr', null, row.map((cell) => h('td', null, cell)))));
   }
 
@@ -101,16 +104,22 @@ export function failures(watch, requests, signal) {
   async function load() {
     before = await loadFailures(signal);
     // Also store the failures that happened during the request.
-    listed = '';
+    listed = null;
+    report(unread, before.error);
     paintList();
   }
 
   return {
-    stopwatch: h('div', { class: 'wide' }, clock, caption, liveRegion),
+    stopwatch,
     list,
     load,
     paint,
     paintList,
+    deny(error) {
+      if (denial.hidden === !error) return;
+      fill(stopwatch, error ? denial : [clock, caption, liveRegion]);
+      report(denial, error && { code: error.code, message: 'failures are timed from pods and machines.' });
+    },
     hint(words) {
       if (watch.runs.length === 0) text(caption, words);
     },

@@ -1,9 +1,10 @@
 // Live tables of objects of any kind.
 
-import { discover, kindOf, listPageOf, namespace, NODE, pageOf, pathOf } from "./api.js";
+import { discover, isForbidden, kindOf, listPageOf, namespace, NODE, pageOf, pathOf, staleGroups } from "./api.js";
 import { columnAt, compare, firstOf, markOf, secondsOf } from "./cells.js";
-import { age, fill, h, refill, text } from "./dom.js";
-import { follow } from "./live.js";
+import { ago, fill, h, refill, text } from "./dom.js";
+import { follow, poll } from "./live.js";
+import { card, noteOf, report, slot } from "./slot.js";
 
 /** The number of rows shown at first, and added by "Show more". */
 const SHOWN = 300;
@@ -11,8 +12,10 @@ const SHOWN = 300;
 const NONE = '<none>';
 /** Changes within this interval are drawn together. */
 const DRAW_MS = 80;
-/** How often ages are refreshed. */
-const AGE_MS = 10_000;
+/** Discovery cannot be watched. */
+const KINDS_MS = 10_000;
+/** The columns of built-in kinds whose cells are ages at the time of reading. */
+const RELATIVE = ['Last Seen', 'First Seen', 'Last Schedule'];
 /** Text up to this length does not wrap. */
 const SHORT = 20;
 const NARROW = '(max-width: 48rem)';
@@ -36,7 +39,7 @@ export async function table(place, signal, kind, {
   /** Maps the visible rows to their elements. A changed row is a new key. */
   let [lines, layout] = [new Map(), ''];
   const count = h('span', { class: 'count' });
-  const trouble = h('p', { class: 'trouble', hidden: true });
+  const note = noteOf();
   const filter = h('input', { type: 'search', placeholder: 'Filter', 'aria-label': `Filter ${title}`, oninput: () => draw() });
   const isEvent = kind.kind === 'Event' && ['', 'events.k8s.io'].includes(kind.group);
   const head = h('thead');
@@ -45,14 +48,12 @@ export async function table(place, signal, kind, {
     limit += SHOWN;
     draw();
   } }, 'Show more');
-  place.append(h('section', { class: 'card' },
-    h('div', { class: 'row' }, h(level, null, title, ' ', count), filter), trouble,
-    h('div', { class: 'scroll' }, h('table', { class: isEvent && 'stacked with-object' }, head, body)), more));
+  const content = h('div', null, h('div', { class: 'scroll' }, h('table', { class: isEvent && 'stacked with-object' }, head, body)), more);
+  place.append(h('section', { class: 'card' }, h('div', { class: 'row' }, h(level, null, title, ' ', count), filter), note, content));
 
   const isSpaced = kind.namespaced && !space;
 
-  /** `redrawsAll` also redraws unchanged rows, to refresh their ages. */
-  function draw(redrawsAll = false) {
+  function draw() {
     clearTimeout(timer);
     timer = null;
     const begun = performance.now();
@@ -71,25 +72,28 @@ export async function table(place, signal, kind, {
         return words.every((word) => line.includes(word));
       });
     }
-    const [ageAt, seenAt, statusAt] = ['Age', 'Last Seen', 'Status'].map((name) => columnAt(columns, name));
+    const [ageAt, statusAt] = ['Age', 'Status'].map((name) => columnAt(columns, name));
     if (by && sorted === null && columnAt(columns, by) >= 0) sorted = columnAt(columns, by);
     /** The timestamp behind a cell that shows an age, or null for other cells. */
     const timeOf = (row, at) => {
       if (at < 0) return null;
       if (at === ageAt) return row.created ? Date.parse(row.created) : null;
-      const seconds = at === seenAt ? secondsOf(row.cells[at]) : NaN;
+      const seconds = RELATIVE.includes(columns[at].name) || columns[at].type === 'date' ? secondsOf(row.cells[at]) : NaN;
       return Number.isNaN(seconds) ? null : row.read - 1_000 * seconds;
     };
     const cellText = (row, at) => {
       const time = timeOf(row, at);
-      return time === null ? value(row, at) : age(time);
+      if (time !== null) return ago(time);
+      // A pod's restarts, as in `3 (5m ago)`.
+      const [, restarts, since] = /^(\d+) \((\w+) ago\)$/.exec(value(row, at)) ?? [];
+      return restarts ? [`${restarts} (`, ago(row.read - 1_000 * secondsOf(since)), ' ago)'] : value(row, at);
     };
     const cell = (row, name, at) => {
-      const words = cellText(row, at);
+      const words = value(row, at);
       const marks = [String(words).length <= SHORT && 'short', !row.ending && markOf(name, words, row.cells[statusAt])].filter(Boolean).join(' ');
       if (words === NONE) return h('td', null, '–');
       const href = linkTo(name, words, row);
-      return h('td', { class: marks || null }, href ? h('a', { href }, words) : words);
+      return h('td', { class: marks || null }, href ? h('a', { href }, words) : cellText(row, at));
     };
     // Sort ages by their timestamp, not as text.
     const key = (row) => {
@@ -102,7 +106,9 @@ export async function table(place, signal, kind, {
     text(count, found.length === rows.size ? rows.size : `${found.length} of ${rows.size}`);
     const focused = document.activeElement;
     const kept = head.contains(focused) ? focused.dataset.at : null;
-    fill(head, h('tr', null, titles.map(({ name, at, description }) => h('th', {
+    const now = `${isNarrow} ${titles.map(({ at }) => at)} ${sorted} ${down}`;
+    // A click is lost if its button is replaced before it is released.
+    if (now !== layout) fill(head, h('tr', null, titles.map(({ name, at, description }) => h('th', {
       scope: 'col', title: description, 'aria-sort': sorted === at ? (down ? 'descending' : 'ascending') : null,
     }, h('button', { type: 'button', 'data-at': at, onclick: () => {
       [sorted, down] = [at, sorted === at && !down];
@@ -117,8 +123,7 @@ export async function table(place, signal, kind, {
       }
       return cell(row, name, at);
     }));
-    const now = `${isNarrow} ${titles.map(({ at }) => at)}`;
-    const known = redrawsAll || now !== layout ? new Map() : lines;
+    const known = now !== layout ? new Map() : lines;
     layout = now;
     lines = new Map(first.map((row) => [row, known.get(row) ?? lineOf(row)]));
     refill(body, found.length > 0 ? [...lines.values()]
@@ -128,11 +133,7 @@ export async function table(place, signal, kind, {
     cost = performance.now() - begun;
   }
 
-  const ages = setInterval(() => draw(true), AGE_MS);
-  signal.addEventListener('abort', () => {
-    clearInterval(ages);
-    clearTimeout(timer);
-  });
+  matchMedia(NARROW).addEventListener('change', () => columns.length > 0 && draw(), { signal });
   await follow(pathOf(kind, space), {
     selector,
     signal,
@@ -144,8 +145,11 @@ export async function table(place, signal, kind, {
       else timer ??= setTimeout(draw, Math.max(DRAW_MS, 5 * cost));
     },
     failed: (error) => {
-      trouble.hidden = !error;
-      text(trouble, error?.message ?? '');
+      report(note, error);
+      for (const part of [count, filter, content]) part.hidden = isForbidden(error);
+      if (!isForbidden(error)) return;
+      fill(body);
+      text(count, '');
     },
   });
 }
@@ -194,15 +198,17 @@ export async function workloads(place, signal) {
   if (tabs.firstElementChild) choose(found.find(Boolean), tabs.firstElementChild);
 }
 
-export async function kinds(place) {
-  const found = (await discover(true)).filter((kind) => kind.verbs.includes('list'));
-  found.sort((a, b) => compare(a.group, b.group) || compare(a.kind, b.kind));
-  const groups = Map.groupBy ? Map.groupBy(found,
-    (kind) => kind.group) : found.reduce((map, kind) => map.set(kind.group, [...(map.get(kind.group) ?? []), kind]), new Map());
-  place.append(h('h1', null, 'All kinds'), h('div', { class: 'groups' }, [...groups].map(([group, members]) => h('section', { class: 'card' },
-    h('h2', null, group || 'core'),
-    h('ul', null, members.map((kind) => h('li', null,
-      h('a', { href: listPageOf(kind) }, kind.kind))))))));
+export function kinds(place, signal) {
+  const shown = slot();
+  place.append(h('h1', null, 'All kinds'), shown.element);
+  poll(KINDS_MS, signal, async () => {
+    const found = (await discover(true)).filter((kind) => kind.verbs.includes('list'));
+    found.sort((a, b) => compare(a.group, b.group) || compare(a.kind, b.kind));
+    const groups = [...Map.groupBy(found, (kind) => kind.group)].map(([group, members]) =>
+      card(group || 'core', h('ul', null, members.map((kind) => h('li', null, h('a', { href: listPageOf(kind) }, kind.kind))))));
+    shown.show(h('div', { class: 'groups' }, groups));
+    if (staleGroups().length > 0) throw new Error(`these APIs are unavailable: ${staleGroups().join(', ')}`);
+  }, shown.failed);
 }
 
 export async function list(place, signal, group, plural) {

@@ -1,13 +1,15 @@
 // The application shell: routing, sign-in, and the parts that all pages share.
 
 import { apply } from "./apply.js";
-import { begin, chooseNamespace, context, credentials, fetchWithRetry, get, getContexts, hasToken, namespace, onUnauthorized, settle, sign } from "./api.js";
+import { begin, context, credentials, fetchWithRetry, get, getContexts, hasToken, isForbidden, onUnauthorized, sign } from "./api.js";
 import { overview, switcher } from "./clusters.js";
-import { fill, h, notify, refill, text } from "./dom.js";
-import { poll } from "./live.js";
+import { fill, h, notify, refill, text, tick } from "./dom.js";
+import { pause, poll } from "./live.js";
 import { events, kinds, list, nodes, pods, services, workloads } from "./lists.js";
+import { namespaceChooser, settle } from "./namespaces.js";
 import { object } from "./object.js";
 import { isSearchKey, search } from "./search.js";
+import { noteOf } from "./slot.js";
 import { tree } from "./tree.js";
 import { wall } from "./wall.js";
 
@@ -19,6 +21,7 @@ const MENU = {
 };
 const THEMES = { '': 'System theme', light: 'Light', dark: 'Dark' };
 const HEARTBEAT_MS = 2_000;
+const AGES_MS = 1_000;
 const RETRY_MS = 1_000;
 
 const at = (id) => document.getElementById(id);
@@ -43,7 +46,7 @@ function show() {
   if (show.before !== undefined && show.before !== location.hash) at('page').focus({ preventScroll: true });
   show.before = location.hash;
   Promise.resolve(page(place, shown.signal, ...rest)).catch((error) => {
-    if (error.name !== 'AbortError') place.append(h('p', { class: 'trouble', role: 'alert' }, error.message));
+    if (error.name !== 'AbortError') place.append(isForbidden(error) ? noteOf(error) : h('p', { class: 'trouble', role: 'alert' }, error.message));
   });
 }
 
@@ -60,6 +63,7 @@ function askForToken() {
   shown.abort();
   isInCluster = false;
   fill(at('menu'));
+  fill(at('tools'));
   if (location.protocol === 'http:') {
     const how = 'Its link works only once. Run the command again and open the link that it prints.';
     fill(at('page'), h('section', { class: 'card narrow' }, h('h1', null, 'Not signed in'),
@@ -92,21 +96,15 @@ function ownTools() {
   return own;
 }
 
-async function tools([clusters, theme]) {
-  const space = h('select', { 'aria-label': 'Namespace', onchange: () => {
-    chooseNamespace(space.value);
-    show();
-  } });
-  let names = [];
-  try {
-    names = (await get('/api/v1/namespaces')).items.map((item) => item.metadata.name);
-  } catch {
-    // A user who may not list namespaces keeps the current one.
-  }
-  if (namespace() && !names.includes(namespace())) names.push(namespace());
-  fill(space, h('option', { value: '' }, 'All namespaces'), names.map((name) => h('option', { value: name }, name)));
-  space.value = namespace();
-  refill(at('tools'), [clusters, space, theme].filter(Boolean));
+function tools([clusters, theme], signal) {
+  const signOut = () => {
+    sessionStorage.clear();
+    // The next user must find neither a draft nor a running drain.
+    location.reload();
+  };
+  // Under `phalanx console`, the credentials are those of the command.
+  const leave = location.protocol !== 'http:' && hasToken() && h('button', { type: 'button', onclick: signOut }, 'Sign out');
+  refill(at('tools'), [clusters, namespaceChooser(signal, show), theme, leave].filter(Boolean));
 }
 
 function paint(theme) {
@@ -123,8 +121,8 @@ const tellColours = () => dispatchEvent(new Event('colours'));
  * Shows a banner while the cluster does not respond. The request also makes `phalanx console` fail over to another
  * server.
  */
-async function heartbeat(signal) {
-  await poll(HEARTBEAT_MS, signal, async () => {
+function heartbeat(signal) {
+  poll(HEARTBEAT_MS, signal, async () => {
     let trouble = '';
     try {
       const options = { cache: 'no-store', signal: AbortSignal.timeout(15_000), headers: credentials() };
@@ -139,6 +137,7 @@ async function heartbeat(signal) {
         : 'The server is not responding.';
     }
     at('banner').hidden = trouble === '';
+    at('banner').classList.toggle('stale', trouble !== '');
     text(at('banner'), trouble);
   });
 }
@@ -175,7 +174,10 @@ async function start() {
     }
     notify(error.message, true);
   }
-  tools(own || ownTools());
+  // The token was rejected in the meantime.
+  if (signal.aborted) return;
+  tools(own || ownTools(), signal);
+  poll(AGES_MS, signal, tick);
   heartbeat(signal);
   isInCluster = true;
   show();
@@ -205,7 +207,7 @@ async function arrive() {
     } catch (error) {
       fill(at('page'), h('p', { class: 'trouble', role: 'alert' }, `The console failed to start. Retrying: ${error.message}`));
     }
-    await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+    await pause(RETRY_MS);
   }
 }
 

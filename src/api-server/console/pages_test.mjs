@@ -11,7 +11,6 @@ let dead = false;
 /** The wall's text at the moment of the kill request. */
 let atKill = '';
 let broken = false;
-let edited = 0;
 let crashed = '';
 /** Called while a request for the status is in flight; the response waits for it. */
 let duringStatus = null;
@@ -25,10 +24,22 @@ let patched = null;
 /** The messages that the terminal has sent, by channel. */
 const typed = [];
 let helped = null;
-let evicted = '';
-/** The volumes of the pod on the drained node. */
-let volumes = [];
-const applied = [];
+/** The requests for operations, as `[name, input]`, and what each operation answers. */
+const operated = [];
+const operations = {
+  rollout: () => ({ state: 'failing', message: 'Waiting for 1 old replica', trouble: `cannot pull ${EVIL}` }),
+  revisions: () => ({ revisions: [2, 1].map((number) => ({ number, created: '2026-01-01T00:00:00Z', images: [`web:${number}`], isCurrent: number === 2 })) }),
+  undo: () => ({ message: 'rolled back' }),
+  show: ({ path }) => ({ yaml: `replicas: ${OBJECTS[path].spec.replicas}\n`, seen: `seen ${OBJECTS[path].spec.replicas}` }),
+  edit: ({ text }) => (text.includes('bad') ? refusal(422, 'replicas is bad') : { before: 'a\n', after: text }),
+  'drain-plan': () => ({ evicted: [{ namespace: 'shop', name: 'cache', uid: 'c', losesData: true }, { namespace: 'shop', name: 'web', uid: 'w' }],
+    staying: [], warnings: [], refusal: null }),
+};
+/** Answers a request before the cluster does, unless it returns nothing. */
+let intercept = () => null;
+/** The open watches of whole objects, by path and selector. */
+const objectWatches = {};
+const refusal = (status, message = 'no') => new Response(JSON.stringify({ message }), { status });
 
 const meta = (name, more) => ({ name, uid: `uid-${name}`, creationTimestamp: '2026-01-01T00:00:00Z', resourceVersion: '7', ...more });
 const table = (names, rows) => ({
@@ -53,11 +64,8 @@ const DISCOVERY = {
     resource('StatefulSet', 'statefulsets'), resource('ReplicaSet', 'replicasets')] }] }] },
 };
 const template = (image) => ({ metadata: { labels: { app: 'web', 'pod-template-hash': image } }, spec: { containers: [{ name: 'c', image }] } });
-const revision = (name, number) => ({ metadata: meta(name,
-  { annotations: { 'deployment.kubernetes.io/revision': number }, ownerReferences: [{ uid: 'uid-web' }] }),
-  spec: { template: template(`web:${number}`) } });
+const WEB = '/apis/apps/v1/namespaces/shop/deployments/web';
 const OBJECTS = {
-  '/api/v1/namespaces': { items: [{ metadata: meta('shop') }] },
   '/api/v1/namespaces/kube-system': { metadata: meta('kube-system') },
   '/api/v1/namespaces/shop/pods/web-1': {
     metadata: meta('web-1', { ...owned, labels: { note: EVIL } }), spec: { nodeName: 'n1', containers: [{ name: 'c', image: EVIL }] },
@@ -65,7 +73,7 @@ const OBJECTS = {
       state: { running: { startedAt: '2026-01-01T00:00:00Z' } },
       lastState: { terminated: { exitCode: 137, reason: 'OOMKilled', finishedAt: '2026-01-01T00:00:00Z' } } }] },
   },
-  '/api/v1/namespaces/shop/pods': { items: [{ metadata: meta('web-1'), spec: { containers: [{ name: 'log', image: 'l' },
+  '/api/v1/namespaces/shop/pods': { items: [{ metadata: meta('web-1', owned), spec: { containers: [{ name: 'log', image: 'l' },
     { name: 'c', command: ['serve'], args: [EVIL], ports: [{ containerPort: 8080 }] }] } }] },
   '/api/v1/nodes/n1': { metadata: meta('n1'), spec: {}, status: { capacity: { cpu: '2', memory: '4Gi' } } },
   '/apis/metrics.k8s.io/v1beta1/nodes/n1': { usage: { cpu: '1500m', memory: '2097152Ki' },
@@ -73,18 +81,13 @@ const OBJECTS = {
   '/api/v1/nodes/n1/proxy/stats/summary': { pods: [{ podRef: { name: 'web-1', namespace: 'shop' }, containers: [{ name: 'c', pid: 4711 }] }] },
   '/api/v1/namespaces/shop/services/web': { metadata: meta('web', { namespace: 'shop' }), spec: { selector: { app: 'web' }, ports: [{ port: 80 }] } },
   '/apis/discovery.k8s.io/v1/namespaces/shop/endpointslices': { items: [{ ports: [{ name: 'http', port: 8080 }],
-    endpoints: [{ addresses: ['10.0.0.1'], nodeName: 'n1', conditions: { ready: true }, targetRef: { kind: 'Pod', name: 'web-1' } }] }] },
-  '/apis/apps/v1/namespaces/shop/deployments/web': {
+    endpoints: [{ addresses: ['10.0.0.1'], nodeName: 'n1', conditions: { ready: true }, targetRef: { kind: 'Pod', name: 'web-1', uid: 'uid-web-1' } }], metadata: meta('web-a') }] },
+  [WEB]: {
     metadata: meta('web', { namespace: 'shop', generation: 2 }),
       spec: { replicas: 4, selector: { matchLabels: { app: 'web' } }, template: template('web:2') },
     status: { observedGeneration: 2, updatedReplicas: 3, readyReplicas: 4 },
   },
-  '/apis/apps/v1/namespaces/shop/replicasets': { items: [revision('a', '1'), revision('b', '3'), revision('c', '2')] },
-  '/apis/apps/v1/namespaces/shop/statefulsets/db': { metadata: meta('db', { namespace: 'shop', generation: 4 }),
-    spec: { replicas: 1, selector: { matchLabels: { app: 'db' } }, template: template('db:2') }, status: {} },
-  '/apis/apps/v1/namespaces/shop/controllerrevisions': { items: [1, 2].map((revision) => ({ revision,
-    metadata: meta(`db-${revision}`, { ownerReferences: [{ uid: 'uid-db' }] }),
-    data: { spec: { template: { $patch: 'replace', spec: { containers: [{ name: 'c', image: `db:${revision}` }] } } } } })) },
+  '/api/v1/namespaces/shop/configmaps/a': { metadata: meta('a', { namespace: 'shop' }) },
   '/phalanx/v1/history/api/v1/namespaces/shop/configmaps/a': { versions: [
     { revision: 3, time: '2026-01-01T00:00:00Z', by: '', object: { metadata: { name: 'a', resourceVersion: '3' }, data: { a: '1' }, status: 1 } },
     { revision: 5, time: '2026-01-01T00:00:00Z', by: EVIL, object: { metadata: { name: 'a', resourceVersion: '5' }, data: { a: '2' }, status: 2 } },
@@ -106,7 +109,6 @@ const OBJECTS = {
     { id: 'a1', claimUid: 'other', timeS: 1, bytes: null }, { id: 'b2', claimUid: 'uid-data', timeS: 2, bytes: 1_536 }] },
   '/readyz': 'ok',
 };
-const YAML = 'kind: ConfigMap\nmetadata:\n  managedFields:\n  - manager: x\n  name: a\ndata:\n  a: "1"\n';
 
 /** A mock shell that echoes its input and ends on `exit`. */
 function shell([channel, ...content], say, close) {
@@ -136,6 +138,15 @@ function cluster(method, url, body, headers) {
     return breaksOff(path) ?? { token: 'secret', namespace: 'default' };
   }
   if (headers.Authorization !== 'Bearer secret') return new Response('{}', { status: 401 });
+  const early = intercept(method, url, body);
+  if (early) return early;
+  if (path.startsWith('/phalanx/v1/operations/')) {
+    operated.push([path.split('/').at(-1), JSON.parse(body)]);
+    return operations[path.split('/').at(-1)](JSON.parse(body));
+  }
+  const named = /^metadata\.name=(.*)/.exec(new URLSearchParams(parameters).get('fieldSelector'))?.[1];
+  if (parameters.includes('watch=true')) return (objectWatches[named ? `${path}/${named}` : path] = []);
+  if (named) return { metadata: { resourceVersion: '7' }, items: [OBJECTS[`${path}/${named}`]].filter(Boolean) };
   if (path === '/version') return breaksOff(path) ?? {};
   if (path === '/console/machines') {
     const links = dead ? { up: 0, down: 1, downTo: ['n2'], slowest: null } : { up: 1, down: 0, downTo: [], slowest: { node: 'n2', rttMs: 0.4 } };
@@ -167,11 +178,6 @@ function cluster(method, url, body, headers) {
     OBJECTS['/api/v1/namespaces/shop/pods/web-1'].status.ephemeralContainerStatuses = [{ name: helped.name, state: { running: {} } }];
     return {};
   }
-  if (headers['Content-Type'] === 'application/apply-patch+yaml') {
-    if (body.includes('bad')) return new Response(JSON.stringify({ message: `${EVIL} is bad` }), { status: 422 });
-    applied.push(`${path} ${parameters.includes('dryRun=All')}`);
-    return new Response('{}', { status: 201 });
-  }
   if (parameters.includes('watch=1')) return (streams[path] = []);
   if (path === '/api/v1/pods' && headers.Accept.includes('Table')) return table(POD_COLUMNS, [podRow('web-1', 'n1'), podRow(EVIL, 'n2')]);
   if (path === '/api/v1/nodes') return table(NODE_COLUMNS, [nodeRow('n1', 'Ready'), nodeRow('n2', dead ? 'NotReady' : 'Ready')]);
@@ -192,32 +198,12 @@ function cluster(method, url, body, headers) {
     const part = table(['Name'], [[meta(name, { namespace: 'shop' }), name]]);
     return { ...part, metadata: { ...part.metadata, ...more } };
   }
-  if (path.endsWith('/log')) return `\u001b[31mred\u001b[0m ${EVIL}\n`;
-  if (path.endsWith('/configmaps/a') && !path.startsWith('/phalanx')) {
-    if (method === 'GET' && headers.Accept.includes('yaml')) return YAML;
-    if (method === 'PUT') return body.includes('bad') ? new Response(JSON.stringify({ message: 'data.a is bad' }),
-      { status: 422 }) : `${body}  b: "2"\n`;
-    return { metadata: meta('a', { namespace: 'shop' }) };
-  }
-  if (path.endsWith('/eviction')) {
-    evicted = path;
-    return {};
-  }
-  if (path === '/api/v1/pods' && parameters.includes('spec.nodeName') && !headers.Accept.includes('Table')) {
-    const owner = (kind) => ({ namespace: 'shop', ownerReferences: [{ kind, controller: true }] });
-    return { items: [{ metadata: meta('log', owner('DaemonSet')) }, ...(evicted ? [] : [{ metadata: meta('web-1', owner('ReplicaSet')), spec: { volumes } }])] };
-  }
-  // A rollout is under way: its status has changed since it was read.
-  if (method === 'PATCH' && body.includes('resourceVersion')) return new Response('{}', { status: 422 });
-  if (method === 'PATCH') {
+  if (path.endsWith('/log')) return `2026-01-01T00:00:00Z \u001b[31mred\u001b[0m ${EVIL}\n`;
+  if (method === 'PATCH' || method === 'DELETE') {
     patched = JSON.parse(body);
-    return {};
+    return { ...OBJECTS[WEB], spec: patched.spec };
   }
-  if (path.endsWith('/deployments/web') && headers.Accept.includes('yaml')) {
-    // Its status changes whenever it is read.
-    if (method === 'GET') return `metadata:\n  resourceVersion: "${edited += 1}"\nspec:\n  replicas: 4\nstatus:\n  ready: ${edited}\n`;
-    return body.includes(`"${edited}"`) ? body : new Response(JSON.stringify({ message: 'conflict' }), { status: 409 });
-  }
+  if (path === `${WEB}/scale`) return OBJECTS[WEB];
   if (path in DISCOVERY) return DISCOVERY[path];
   if (path === '/api/v1/events') {
     return table(['Last Seen', 'Type', 'Object'], [[meta('old', { namespace: 'shop' }), '2m5s', 'Normal', 'node/n1'],
@@ -226,7 +212,6 @@ function cluster(method, url, body, headers) {
   if (headers.Accept?.includes('Table')) return table(['Name', 'Age'], [[meta('thing', { namespace: 'shop' }), 'thing', '5m']]);
   if (path in OBJECTS) return OBJECTS[path];
   if (path === '/api/v1/pods') return { items: [] };
-  if (path === '/api/v1/persistentvolumes') return { items: [OBJECTS['/api/v1/persistentvolumes/pv']] };
   if (path === '/api/v1/services') return { items: [OBJECTS['/api/v1/namespaces/shop/services/web']] };
   return new Response(JSON.stringify({ message: `${path} not found` }), { status: 404 });
 }
@@ -240,13 +225,50 @@ globalThis.BroadcastChannel = class extends BroadcastChannel {
   }
 };
 
-const { ids: { page, notice, menu }, go } = browser('#key=abc123', cluster);
+const { ids: { page, notice, menu, tools, drains }, go } = browser('#key=abc123', cluster);
 const has = (words) => until(words, () => page.textContent.includes(words), () => page.textContent);
 const button = (name) => page.querySelectorAll('button').find((element) => [element.textContent, element.getAttribute('aria-label')].includes(name));
 const press = async (name) => {
   await until(`a button ${name}`, () => button(name), () => page.textContent);
   await button(name).click();
 };
+const marked = (name, within = page) => within.all().filter((element) => element.className.split(' ').includes(name));
+const labeled = (name, within = page) => within.all().find((element) => element.getAttribute('aria-label') === name);
+const lastInput = (name) => operated.findLast(([called]) => called === name)?.[1];
+
+async function unfold(title) {
+  const find = () => page.querySelectorAll('details').find((details) => details.firstChild.textContent === title);
+  await until(title, find, () => page.textContent);
+  find().open = true;
+  await find().dispatch('toggle');
+}
+
+async function enter(input, value) {
+  input.value = value;
+  await input.dispatch('input');
+}
+
+async function confirm(name) {
+  const dialog = () => document.body.querySelectorAll('dialog')[0];
+  await until('a question', dialog);
+  const { textContent } = dialog();
+  await dialog().querySelectorAll('button').find((one) => one.textContent === name).click();
+  return textContent;
+}
+
+/** Opens the Deployment's page, and waits for its watch. */
+async function openWeb() {
+  delete objectWatches[WEB];
+  go('#/object/apps/deployments/shop/web');
+  await until('a watch', () => objectWatches[WEB]?.close && button('Scale'));
+}
+
+/** Changes the Deployment as somebody else would. */
+function changeWeb(spec, metadata = {}, type = 'MODIFIED') {
+  const old = OBJECTS[WEB];
+  OBJECTS[WEB] = { ...old, metadata: { ...old.metadata, ...metadata }, spec: { ...old.spec, ...spec } };
+  objectWatches[WEB].push({ type, object: OBJECTS[WEB] });
+}
 
 const tests = {
   async 'the one-time key signs in despite aborted responses, and is removed from the URL'() {
@@ -359,11 +381,11 @@ const tests = {
 
   async 'a change redraws only its cells with many pods, and only its panel with many machines'() {
     const watches = (...kinds) => kinds.every((kind) => Object.hasOwn(streams[`/api/v1/${kind}`] ?? {}, 'push'));
-    for (const path of Object.keys(streams)) delete streams[path];
+    for (const kind of ['pods', 'nodes']) delete streams[`/api/v1/${kind}`];
     go('#/pods');
     // Otherwise the old page's watch could arrive late and be mistaken for the new page's.
     await until('a watch of pods alone', () => watches('pods'));
-    for (const path of Object.keys(streams)) delete streams[path];
+    for (const kind of ['pods', 'nodes']) delete streams[`/api/v1/${kind}`];
     go('#/wall');
     await until('a watch', () => watches('pods', 'nodes'));
     const emit = (type, ...rows) => streams['/api/v1/pods'].push({ type, object: table(POD_COLUMNS, rows) });
@@ -502,27 +524,132 @@ const tests = {
     assert.ok(broken && page.textContent.includes('shopfirst'), page.textContent);
   },
 
-  async 'a rollout is undone to the revision before the last'() {
-    go('#/object/apps/deployments/shop/web');
+  async 'a rollout shows the verdict of the server, and is undone from the generation that was seen'() {
+    await openWeb();
+    await has(`Waiting for 1 old replicacannot pull ${EVIL}`);
+    await has('Rollout failing');
     await press('Undo rollout');
-    assert.equal(notice.textContent, 'Rolled back to revision 2.');
-    go('#/object/apps/statefulsets/shop/db');
-    await has('StatefulSet');
-    await press('Undo rollout');
-    assert.equal(notice.textContent, 'Rolled back to revision 1.');
-    assert.deepEqual(patched, [{ op: 'test', path: '/metadata/generation', value: 4 },
-      { op: 'replace', path: '/spec/template', value: { spec: { containers: [{ name: 'c', image: 'db:1' }] } } }]);
+    assert.deepEqual([notice.textContent, lastInput('undo')], ['rolled back', { path: WEB, generation: 2 }]);
+    await unfold('Revisions');
+    await press('Roll back to 1');
+    assert.deepEqual(lastInput('undo'), { path: WEB, generation: 2, revision: 1 });
   },
 
-  async 'a workload goes back to any of its revisions'() {
+  async 'the count follows the object, and Scale never undoes a change that the user did not see'() {
+    await openWeb();
+    await unfold('YAML');
+    changeWeb({ replicas: 6 });
+    await has('replicas: 6');
+    assert.equal(labeled('Replicas').value, '6');
+
+    await enter(labeled('Replicas'), 7);
+    changeWeb({ replicas: 9 });
+    await has('replicas: 9');
+    assert.equal(labeled('Replicas').value, '7');
+    patched = null;
+    await press('Scale');
+    assert.match(notice.textContent, /has changed/);
+    assert.deepEqual([patched, labeled('Replicas').value], [null, '9']);
+
+    await enter(labeled('Replicas'), 2);
+    // The status changes between the read and the write.
+    intercept = (method) => {
+      if (method !== 'PATCH') return null;
+      intercept = () => null;
+      OBJECTS[WEB].metadata.resourceVersion = '8';
+      return refusal(409);
+    };
+    await press('Scale');
+    assert.deepEqual(patched, { metadata: { resourceVersion: '8' }, spec: { replicas: 2 } });
+  },
+
+  async 'a toggle names what it does, and a deletion names the object that was asked about'() {
+    await openWeb();
+    await press('Pause');
+    assert.deepEqual(patched.spec, { paused: true });
+    changeWeb({ paused: true });
+    await until('the other name', () => button('Resume'));
+
+    const deleted = button('Delete').click();
+    changeWeb({}, {}, 'DELETED');
+    await has('no longer exists');
+    changeWeb({}, { uid: 'another' }, 'ADDED');
+    await has('deleted and created again');
+    await confirm('Delete');
+    await deleted;
+    assert.deepEqual(patched.preconditions, { uid: 'uid-web' });
+  },
+
+  async 'a page says that it is not current for as long as its watch is broken'() {
+    await openWeb();
+    intercept = (_, url) => url.includes('/deployments?') && refusal(500);
+    objectWatches[WEB].close();
+    await has('Not current: no');
+    intercept = () => null;
+    await until('no note', () => marked('stale').length === 0, () => page.textContent);
+  },
+
+  async 'an object is current for a user who may only get it, and can be scaled by one who may not'() {
+    intercept = (_, url) => url.includes('/deployments?') && refusal(403);
     go('#/object/apps/deployments/shop/web');
-    await until('its parts', () => page.querySelectorAll('details').length > 3);
-    const details = page.querySelectorAll('details').at(-2);
-    details.open = true;
-    await details.dispatch('toggle');
-    await press('Roll back to 1');
-    assert.equal(notice.textContent, 'Rolled back to revision 1.');
-    assert.equal(patched[1].value.spec.containers[0].image, 'web:1');
+    await until('its count', () => labeled('Replicas')?.value === '9');
+    OBJECTS[WEB].spec.replicas = 3;
+    await until('its new count', () => labeled('Replicas').value === '3');
+    assert.deepEqual(marked('forbidden'), []);
+
+    intercept = (_, url) => url.includes('/deployments') && !url.endsWith('/scale') && refusal(403);
+    go('#/object/apps/deployments/shop/web');
+    await until('its count', () => labeled('Replicas')?.value === '3');
+    await enter(labeled('Replicas'), 4);
+    await press('Scale');
+    assert.deepEqual([marked('forbidden').length, patched.spec], [1, { replicas: 4 }]);
+  },
+
+  async 'what may not be read is not permitted, and never zero, empty or healthy'() {
+    const isForbidden = /\/(pods|nodes|events|endpointslices|machines|tree|actors|why)\b/;
+    intercept = (_, url) => isForbidden.test(url) && refusal(403);
+    for (const [hash, count] of [['#/pods', 1], ['#/events', 1], ['#/tree', 2], ['#/object/core/services/shop/web', 3], ['#/wall', 4]]) {
+      go(hash);
+      await until(`${count} notes on ${hash}`, () => marked('forbidden').length === count, () => page.textContent);
+      assert.ok(marked('forbidden').every(({ textContent }) => textContent.startsWith('Not permitted')));
+      assert.doesNotMatch(page.textContent, /\b0\b|None\.|No (machine|endpoints|recent)|no pods/);
+    }
+    intercept = (_, url) => /\/(nodes|machines)\b/.test(url) && refusal(403);
+    go('#/wall');
+    await has('2/2pods ReadyNot permittedmachines up');
+    await has('state: not permitted\n1 of 1 pods Ready');
+  },
+
+  async 'the namespaces follow a watch, and a ServiceAccount that may not list them gets its own'() {
+    streams['/api/v1/namespaces'].push({ type: 'ADDED', object: table(['Name'], [[meta('fresh'), 'fresh']]) });
+    await until('the new namespace', () => labeled('Namespace', tools).textContent.includes('fresh'));
+
+    const { namespaceChooser, settle } = await import('./namespaces.js');
+    intercept = (method) => (method === 'POST' ? { status: { userInfo: { username: 'system:serviceaccount:shop:viewer' } } } : refusal(403));
+    sessionStorage.removeItem('phalanx-namespace');
+    await settle();
+    const ended = new AbortController();
+    const chooser = namespaceChooser(ended.signal, () => {});
+    await until('a way to type another', () => !labeled('Other namespace', chooser).hidden);
+    assert.equal(labeled('Namespace', chooser).value, 'shop');
+    ended.abort();
+    sessionStorage.setItem('phalanx-namespace', '');
+  },
+
+  async 'a broken log resumes without its partial line, and marks a gap'() {
+    const streamed = [['1Z a\n', '2Z ha'], ['1Z a\n', '2Z half\n'], ['9Z z\n']];
+    intercept = (_, url) => url.includes('/log?') && (streamed.shift() ?? ['9Z z\n']).map((line) => `2026-01-01T00:00:0${line}`).join('');
+    go('#/object/core/pods/shop/web-1');
+    await until('the last line', () => labeled('Logs')?.textContent.endsWith('z'));
+    assert.deepEqual(labeled('Logs').children.map((line) => line.className || line.textContent), ['a', 'half', 'gap', 'z']);
+  },
+
+  async 'ages tick'() {
+    OBJECTS[WEB].metadata.creationTimestamp = new Date().toISOString();
+    await openWeb();
+    const [age] = page.querySelectorAll('time');
+    const first = age.textContent;
+    await until('a later age', () => age.textContent !== first);
   },
 
   async 'earlier versions are listed with a rollback command'() {
@@ -548,17 +675,25 @@ const tests = {
     await details.dispatch('toggle');
   },
 
-  async 'manifests are applied in order, each with its result'() {
+  async 'manifests are previewed, and applied against what the preview saw'() {
+    const made = { display: 'configmap/a', group: '', plural: 'configmaps', namespace: 'default', name: 'a', action: 'created', warnings: [] };
+    operations.apply = () => ({ documents: [{ ...made, seen: 'absent', before: null, after: 'a: b' }, { error: EVIL }] });
     go('#/apply');
-    await has('Manifests as YAML');
-    const [area] = page.querySelectorAll('textarea');
-    area.value = 'apiVersion: v1\nkind: ConfigMap\nmetadata:\n  name: a\n---\napiVersion: apps/v1\nkind: Deployment\n'
-      + 'metadata:\n  name: web # bad\n  namespace: shop\n---\nkind: Nothing\n';
+    await enter(labeled('Manifests'), 'text');
+    go('#/pods');
+    go('#/apply');
+    assert.deepEqual([labeled('Manifests').value, button('Apply').hidden], ['text', true]);
+
     await press('Check');
-    await has(`ConfigMap a would be created.Deployment web: ${EVIL} is badNothing: it needs a line that starts with “apiVersion:”`);
+    await has('configmap/a would be created');
+    await has(`+ a: b${EVIL}`);
+    await enter(labeled('Manifests'), 'other text');
+    assert.ok(button('Apply').hidden);
+    await press('Check');
+    assert.deepEqual([button('Apply').hidden, lastInput('apply').seen], [false, undefined]);
     await press('Apply');
-    await has('ConfigMap a was created.');
-    assert.deepEqual(applied, ['/api/v1/namespaces/default/configmaps/a true', '/api/v1/namespaces/default/configmaps/a false']);
+    await has('configmap/a created');
+    assert.deepEqual(lastInput('apply'), { text: 'other text', namespace: 'default', seen: ['absent', null] });
   },
 
   async 'a claim lists its backups, newest first, with their failures'() {
@@ -571,61 +706,41 @@ const tests = {
     await has('n2, not current for ');
   },
 
-  async 'a drain leaves replicated volumes to the command'() {
-    volumes = [{ persistentVolumeClaim: { claimName: 'db' } }];
-    go('#/object/core/nodes/-/n1');
-    await until('a way to do that', () => button('Drain'), () => page.textContent);
-    await button('Drain').click();
-    volumes = [];
-    assert.match(notice.textContent, /phalanx drain n1.*: shop\/db/);
-    assert.equal(evicted, '');
+  async 'a drain names the data that it loses, goes on across pages, and ends when it is cancelled or uncordoned'() {
+    for (const end of ['cancelled', 'was uncordoned', 'is drained']) {
+      let state = 'draining';
+      operations.drain = () => ({ state, left: 2, message: 'A budget is in the way.' });
+      go('#/object/core/nodes/-/n1');
+      await until('a way to do that', () => button('Drain'), () => page.textContent);
+      button('Drain').click();
+      assert.match(await confirm('Evict'), /shop\/cache loses its emptyDir data/);
+      go('#/pods');
+      await until('its progress', () => drains.textContent.includes('A budget'));
+      assert.deepEqual(lastInput('drain').confirmed, ['c']);
+
+      if (end === 'cancelled') await drains.querySelectorAll('button')[0].click();
+      else state = end.split(' ')[1];
+      await until(end, () => notice.textContent.includes(end) && drains.textContent === '', () => notice.textContent);
+    }
+    assert.equal(operated.filter(([, { begins }]) => begins).length, 3);
   },
 
-  async 'a drain evicts all evictable pods'() {
-    go('#/object/core/nodes/-/n1');
-    await until('a way to do that', () => button('Drain'), () => page.textContent);
-    const done = button('Drain').click();
-    const yes = () => document.body.querySelectorAll('button').find((one) => one.textContent === 'Drain');
-    await until('a question', yes);
-    await yes().click();
-    await done;
-    assert.deepEqual([notice.textContent, evicted], ['All pods have left n1.', '/api/v1/namespaces/shop/pods/web-1/eviction']);
-  },
-
-  async 'a concurrent status update does not block an edit'() {
-    go('#/object/apps/deployments/shop/web');
-    await until('YAML', () => page.querySelectorAll('details').length > 0);
-    const [details] = page.querySelectorAll('details');
-    details.open = true;
-    await details.dispatch('toggle');
+  async 'an edit is previewed, survives a change of the object, and is saved against the version that was opened'() {
+    await openWeb();
+    await unfold('YAML');
     await press('Edit');
-    edited += 1;
-    const [area] = page.querySelectorAll('textarea');
-    area.value = area.value.replace('replicas: 4', 'replicas: 5');
+    await enter(labeled('YAML'), 'replicas: bad');
     await press('Check');
-    await has('+   replicas: 5');
-    assert.ok(!button('Save').hidden);
-  },
-
-  async 'an invalid edit shows the error, and a valid one is previewed and saved'() {
-    go('#/object/core/configmaps/shop/a');
-    await until('YAML', () => page.querySelectorAll('details').length > 0);
-    const [details] = page.querySelectorAll('details');
-    details.open = true;
-    await details.dispatch('toggle');
-    await press('Edit');
-    const [area] = page.querySelectorAll('textarea');
-    assert.ok(!area.value.includes('manager'), area.value);
-    area.value = `${area.value}  c: bad\n`;
-    await press('Check');
-    await has('data.a is bad');
+    await has('replicas is bad');
     assert.ok(button('Save').hidden);
-    area.value = area.value.replace('  c: bad\n', '');
+
+    await enter(labeled('YAML'), 'replicas: 5');
+    changeWeb({ replicas: 8 });
+    await has('replicas: 8');
     await press('Check');
-    await has('+   b: "2"');
-    assert.ok(asked.at(-1).includes('dryRun=All&fieldValidation=Strict'), asked.at(-1));
+    await has('+ replicas: 5');
     await press('Save');
-    assert.ok(asked.some((line) => line.startsWith('PUT') && !line.includes('dryRun')));
+    assert.deepEqual([notice.textContent, lastInput('edit')], ['Saved.', { path: WEB, text: 'replicas: 5', seen: 'seen 3', dryRun: false }]);
   },
 
   async 'a status that was in flight when a machine was lost does not revive it'() {
@@ -692,6 +807,7 @@ const tests = {
 for (const [name, test] of Object.entries(tests)) {
   try {
     await test();
+    intercept = () => null;
   } catch (error) {
     console.error(`${name}\n${error.stack}`);
     process.exit(1);

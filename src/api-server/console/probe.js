@@ -1,7 +1,9 @@
 // Sends ten requests a second to the selected Service, to show how many fail during a machine failure.
 
-import { credentials, discover, fetchWithRetry, get, namespace, pathOf } from "./api.js";
+import { ApiError, credentials, fetchWithRetry, isForbidden, namespace, pathOf, SERVICE } from "./api.js";
 import { fill, h, text } from "./dom.js";
+import { mirror } from "./live.js";
+import { report } from "./slot.js";
 
 const PERIOD_MS = 100;
 /** The maximum number of requests in flight. Browsers limit the connections to one origin. */
@@ -30,18 +32,18 @@ export function probe(signal) {
   // The numbers change ten times a second, so screen readers must not announce them.
   const stats = h('output', { 'aria-live': 'off' });
   const choice = h('select', { 'aria-label': 'Service to probe',
-    title: 'Sends ten requests a second, to show how many fail when a machine goes down', onpointerenter: refresh,
-    onfocus: refresh, onchange: begin },
+    title: 'Sends ten requests a second, to show how many fail when a machine goes down', onchange: begin },
     h('option', { value: '' }, 'Probe a Service: none'));
+  const note = h('span', { hidden: true });
   let round = new AbortController();
   let offered = '';
 
-  async function offer() {
-    const service = (await discover()).find((kind) => kind.group === '' && kind.plural === 'services');
-    if (!service) return;
-    const { items } = await get(pathOf(service, namespace()));
-    const options = items.flatMap(({ metadata, spec }) => portsOf({ metadata, spec })
-      .map((port) => [`${pathOf(service, metadata.namespace)}/${metadata.name}:${port.port}/proxy/`,
+  function offer({ items, error }) {
+    // The wall has its own note for a broken watch.
+    report(note, isForbidden(error) ? error : null);
+    choice.hidden = isForbidden(error);
+    const options = (items ?? []).flatMap(({ metadata, spec }) => portsOf({ metadata, spec })
+      .map((port) => [`${pathOf(SERVICE, metadata.namespace)}/${metadata.name}:${port.port}/proxy/`,
         `${metadata.namespace}/${metadata.name}:${port.port}`]));
     // Do not disturb an open dropdown if nothing changed.
     if (offered === options.join()) return;
@@ -51,9 +53,11 @@ export function probe(signal) {
     choice.value = kept;
   }
 
-  function refresh() {
-    // A user who may not list Services gets an empty list.
-    offer().catch(() => {});
+  function refuse(error) {
+    asked.length = 0;
+    choice.value = '';
+    begin();
+    report(stats, error);
   }
 
   function begin() {
@@ -62,6 +66,7 @@ export function probe(signal) {
     const { signal: ended } = round;
     const path = choice.value;
     text(stats, '');
+    stats.className = '';
     if (!path) return;
     const answers = [];
     let [underWay, failed, all] = [0, 0, 0];
@@ -88,22 +93,25 @@ export function probe(signal) {
         const options = { headers: credentials(), cache: 'no-store', signal: AbortSignal.timeout(DEADLINE_MS) };
         // Retry requests that the browser aborted: they are not failures of the Service.
         const status = await fetchWithRetry(path, options, async (answer) => {
-          await answer.arrayBuffer();
+          const body = await answer.text();
+          // This refusal is that of the API server, so it says nothing about the Service.
+          if (answer.status === 403 && body.includes('services/proxy')) throw new ApiError(403, JSON.parse(body));
           return answer.status;
         });
         if (status < 500) answers.push(performance.now());
         else lose();
-      } catch {
-        lose();
+      } catch (error) {
+        if (isForbidden(error)) refuse(error);
+        else lose();
       } finally {
         underWay -= 1;
       }
     }, PERIOD_MS);
   }
 
-  refresh();
+  mirror(pathOf(SERVICE, namespace()), { signal }, offer);
   return {
-    element: h('span', { class: 'probe' }, choice, stats),
+    element: h('span', { class: 'probe' }, choice, stats, note),
     isOn: () => Boolean(choice.value),
     span: () => [asked[0]?.at ?? Infinity, performance.now()],
     between(from, to) {

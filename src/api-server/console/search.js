@@ -1,8 +1,8 @@
 // The page that finds objects of any kind. It reads their names once, so typing sends no request.
 
 import { discover, get, listPageOf, namespace, pageOf, staleGroups } from "./api.js";
-import { Catalog } from "./catalog.js";
-import { fill, h, renew, text } from "./dom.js";
+import { Catalog, FORBIDDEN } from "./catalog.js";
+import { ago, fill, h, renew, text } from "./dom.js";
 
 const SHOWN = 100;
 /** Pages that arrive within this interval are drawn together. */
@@ -69,7 +69,7 @@ export async function search(place, signal, words = '') {
   try {
     const kinds = (await discover(true)).filter(({ group, plural, verbs }) => verbs.includes('list') && !SKIPPED.includes(`${group}/${plural}`));
     await catalog.load(kinds, signal, () => { timer ??= setTimeout(draw, DRAW_MS); });
-    fill(gaps, gapsOf(catalog.gaps),
+    fill(gaps, h('p', { class: 'hint' }, 'Names are not watched. Time since they were read: ', ago(Date.now())), gapsOf(catalog.gaps),
       staleGroups().length > 0 && h('p', { class: 'gaps' }, `Not searched, because their API is unavailable: ${staleGroups().join(', ')}`));
   } finally {
     isLoading = false;
@@ -115,5 +115,5 @@ function gapsOf(gaps) {
     .map(({ kind, isListable }, at) => [at > 0 && ', ', isListable ? h('a', { href: listPageOf(kind) }, kind.kind) : kind.kind]);
   return h('details', null,
     h('summary', { class: 'gaps' }, `${gaps.length} ${gaps.length === 1 ? 'kind was' : 'kinds were'} not fully searched`),
-    reasons.map((reason) => h('p', { class: 'evidence' }, h('strong', null, `${reason}: `), links(reason))));
+    reasons.map((reason) => h('p', { class: reason.startsWith(FORBIDDEN) ? 'evidence forbidden' : 'evidence' }, h('strong', null, `${reason}: `), links(reason))));
 }

@@ -43,6 +43,14 @@ class Element extends Node {
     this.attributes.set(name, value);
   }
 
+  removeAttribute(name) {
+    this.attributes.delete(name);
+  }
+
+  get valueAsNumber() {
+    return Number(this.value);
+  }
+
   getAttribute(name) {
     return this.attributes.get(name) ?? null;
   }
@@ -214,9 +222,10 @@ const socketsOf = (answer) => class {
       this.send = (message) => given.hears(message, say, () => this.close());
       this.onopen();
       if (given.hears) return;
-      if (given instanceof Response) this.onmessage({ data: await given.text() });
+      if (given instanceof Response) this.onmessage({ data: JSON.stringify({ code: given.status, ...await given.json() }) });
       else if (!Array.isArray(given)) tell(given);
       else {
+        given.close = () => this.close();
         given.push = (line) => tell(`${JSON.stringify(line)}\n`);
         return;
       }
@@ -235,7 +244,7 @@ const socketsOf = (answer) => class {
  * string, a `Response`, or an empty array for a stream, whose `push` then sends a line.
  */
 export function browser(hash, answer) {
-  const ids = Object.fromEntries(['menu', 'tools', 'banner', 'page', 'notice'].map((id) => [id, new Element(id)]));
+  const ids = Object.fromEntries(['menu', 'tools', 'banner', 'drains', 'page', 'notice'].map((id) => [id, new Element(id)]));
   const listeners = {};
   const location = { hash, protocol: 'http:', href: 'http://127.0.0.1:1/console/' };
   Object.assign(globalThis, {
@@ -264,6 +273,7 @@ export function browser(hash, answer) {
       return new Response(typeof given === 'string' ? given : JSON.stringify(given));
     },
   });
+  document.body.append(ids.page);
   return { ids, go: (to) => {
     location.hash = to;
     listeners.hashchange();

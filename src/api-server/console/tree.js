@@ -1,11 +1,12 @@
 // The Supervision page, at `#/tree/NODE/PATH`: a drawing of one node's tree, in which actors can be crashed, and below it
 // the tables of all nodes.
 
-import { get, post, query } from "./api.js";
+import { get, isForbidden, post, query } from "./api.js";
 import { armSwitch, isArmed } from "./armed.js";
 import { act, askToConfirm, fill, h, notify, text } from "./dom.js";
 import { poll } from "./live.js";
 import { shards } from "./shards.js";
+import { noteOf, report } from "./slot.js";
 import { drawing } from "./tree_drawing.js";
 import { isWithin, layOut, nameOf, parentOf } from "./tree_layout.js";
 import { Replay } from "./tree_replay.js";
@@ -30,14 +31,16 @@ const FAULT = 'crash-actor';
 /** @type {(place: HTMLElement, signal: AbortSignal, node?: string, ...path: string[]) => Promise<void>} */
 export async function tree(place, signal, node = '', ...path) {
   const page = new TreePage(signal, node, path.join('/'));
-  fill(place, page.stage, shards(signal), page.tables.element);
+  const note = noteOf();
+  fill(place, page.stage, note, shards(signal), page.tables.element);
 
-  await Promise.all([
-    poll(CLUSTER_MS, signal, rested(() => page.readCluster(), CLUSTER_REST)),
-    poll(NODE_MS, signal, rested(() => page.readNode(), NODE_REST)),
-    poll(DRAW_MS, signal, () => page.draw()),
-    page.readFaults(),
-  ]);
+  poll(CLUSTER_MS, signal, rested(() => page.readCluster(), CLUSTER_REST), (error) => {
+    report(note, error?.code === 404 ? null : error);
+    page.tables.element.hidden = isForbidden(error);
+  });
+  poll(NODE_MS, signal, rested(() => page.readNode(), NODE_REST));
+  poll(DRAW_MS, signal, () => page.draw());
+  await page.readFaults();
 }
 
 /** @type {(read: () => Promise<void>, rest: number) => () => Promise<void>} Skips the calls that come too soon after a slow one. */
@@ -227,4 +230,4 @@ async function mayEnd(node, path) {
 }
 
 /** @type {(error: Error & {code?: number}) => string} */
-const messageOf = (error) => (error.code === 404 ? 'Only Phalanx clusters have a supervision tree.' : error.message);
+const messageOf = (error) => ({ 403: 'Not permitted.', 404: 'Only Phalanx clusters have a supervision tree.' }[error.code] ?? error.message);

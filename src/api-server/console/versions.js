@@ -1,10 +1,11 @@
 // An object's earlier versions: when each change was made, by whom, and its diff.
 
 import { get } from "./api.js";
-import { diff, hunks } from "./diff.js";
-import { age, fill, h } from "./dom.js";
+import { ago, h } from "./dom.js";
 import { changes } from "./edit.js";
+import { folded, slot } from "./slot.js";
 
+const REREAD_MS = 60_000;
 /** Metadata fields that the server maintains. */
 const NOTED = ['generation', 'managedFields', 'resourceVersion'];
 
@@ -15,29 +16,18 @@ function wanted(object) {
   return JSON.stringify({ ...without(object, 'status'), metadata: without(object.metadata ?? {}, ...NOTED) }, null, 2);
 }
 
-/** Lists the changes of the object at `path`, newest first. `called` is the object's name on the command line. */
-export function versions(path, called) {
-  const shown = h('div', { class: 'stack' });
-  const place = h('details', { class: 'card', ontoggle: () => place.open && !shown.firstChild && read() },
-    h('summary', null, h('h2', null, 'Earlier versions')), shown);
+/** @type {(subject: import('./subject.js').Subject, signal: AbortSignal) => HTMLElement} Lists the changes, newest first. */
+export function versions(subject, signal) {
+  const { kind, namespace, name, path } = subject;
+  const called = `${namespace && `-n ${namespace} `}${kind.plural}${kind.group && `.${kind.group}`}/${name}`;
+  const shown = slot();
+  const change = (before, after) => h('div', null,
+    h('p', null, ago(after.time), ` ago${after.by && `, by ${after.by}`}. To roll back: `, h('code', null, `phalanx rollback ${called} --to ${before.revision}`)),
+    changes(wanted(before.object), wanted(after.object)));
 
-  async function read() {
-    try {
-      const all = (await get(`/phalanx/v1/history${path}`)).versions;
-      const since = all.slice(1).map((version, at) => change(all[at], version)).reverse();
-      fill(shown, since, h('p', { class: 'hint' }, since.length === 0
-        ? 'No changes are recorded.'
-        : `The recorded history starts ${age(all[0].time)} ago.`));
-    } catch (error) {
-      fill(shown, h('p', { class: 'hint' }, `Not available: ${error.message}`));
-    }
-  }
-
-  function change(before, after) {
-    const lines = hunks(diff(wanted(before.object), wanted(after.object)));
-    return h('div', null, h('p', null, `${age(after.time)} ago${after.by && `, by ${after.by}`}. To roll back: `,
-      h('code', null, `phalanx rollback ${called} --to ${before.revision}`)), changes(lines));
-  }
-
-  return place;
+  return folded('Earlier versions', signal, shown.element, (whileOpen) => subject.derive(shown, REREAD_MS, whileOpen, async () => {
+    const all = (await get(`/phalanx/v1/history${path}`, { signal: whileOpen })).versions;
+    const since = all.slice(1).map((version, at) => change(all[at], version)).reverse();
+    return [since, h('p', { class: 'hint' }, since.length === 0 ? 'No changes are recorded.' : ['The recorded history starts ', ago(all[0].time), ' ago.'])];
+  }));
 }

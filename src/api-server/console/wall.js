@@ -1,7 +1,7 @@
 // The wall: a panel for each machine, a cell for each pod, and a stopwatch that runs from a failure until all pods are
 // Ready again.
 
-import { get, namespace, NODE, pageOf, pathOf, POD, post } from "./api.js";
+import { get, isForbidden, namespace, NODE, pageOf, pathOf, POD, post } from "./api.js";
 import { armSwitch, isArmed } from "./armed.js";
 import { columnAt, displayName, podOf, rowOf } from "./cells.js";
 import { PodGrid, RenderMode } from "./pod_grid.js";
@@ -12,6 +12,7 @@ import { follow, poll } from "./live.js";
 import { Liveness } from "./liveness.js";
 import { between, summarizeLinks, mesh } from "./mesh.js";
 import { Rows } from "./rows.js";
+import { noteOf, report } from "./slot.js";
 import { isWanted, Stopwatch } from "./stopwatch.js";
 import { traffic } from "./traffic.js";
 
@@ -57,12 +58,18 @@ export function neighbour(key, at, length, columns) {
 }
 
 /** A warning about a machine, the same as in `phalanx status`. */
-function noteOf(node) {
+function warningOf(node) {
   if (node.cutOff) return 'partitioned';
   if (node.fenced && node.state === 'Ready') return 'lease expired';
   if (node.readOnly) return 'read-only';
   if (node.stale) return 'stale';
   return node.answers === false ? 'not responding' : '';
+}
+
+/** @type {(element: HTMLElement, isDenied: boolean, value: string) => void} Shows a figure, unless its source may not be read. */
+function figure(element, isDenied, value) {
+  element.classList.toggle('forbidden', isDenied);
+  text(element, isDenied ? 'Not permitted' : value);
 }
 
 /** Summarizes a machine's links to the others. */
@@ -90,6 +97,13 @@ export async function wall(place, signal) {
   let faults = [];
   let leader = '';
   let hasListed = false;
+  let arePodsListed = false;
+  /** The last failure of each source: undefined before its first response, and null while it is current. */
+  const errors = { pods: undefined, nodes: undefined, status: undefined };
+  /** Whether the user may read no machine's state. The machines are then known only from their pods. */
+  const isBlind = () => isForbidden(errors.nodes) && errors.status !== null;
+  const hasPods = () => arePodsListed && !isForbidden(errors.pods);
+  const note = noteOf();
 
   const stats = Object.fromEntries(['ready', 'machines', 'leader'].map((name) => [name, h('strong', null, '–')]));
   stats.links = h('span');
@@ -119,7 +133,7 @@ export async function wall(place, signal) {
     h('div', { class: 'row' }, arm, killLeader, requests.selector, aim),
     board,
     // Placed below the machines, so that showing or hiding them does not move the controls.
-    h('div', { class: 'notes' }, advice, queue.element),
+    h('div', { class: 'notes' }, advice, queue.element, note),
     h('p', { class: 'legend', 'aria-hidden': 'true' },
       Object.values(STATES).map((title, at) => [samples[at], title])),
     failureView.list);
@@ -223,22 +237,24 @@ export async function wall(place, signal) {
     }
     panel.wasDead = isDead;
 
-    const shown = liveness.state(panel.name);
+    const shown = isBlind() ? 'unread' : liveness.state(panel.name);
     if (panel.element.dataset.state !== shown) panel.element.dataset.state = shown;
     const isReady = shown === 'ready';
     const run = shown === 'lost' && watch.undetected(panel.name);
     const parts = [];
     if (run) parts.push(`${CAUSES[run.how]}, not detected yet`);
+    else if (shown === 'unread') parts.push('state: not permitted');
     else if (shown === 'unknown' && liveness.stale) parts.push(liveness.stale);
     else parts.push(isReady ? Number.isFinite(panel.lease) && `lease ${panel.lease} ms` : shown, panel.note);
     if (panel.delayMs) parts.push(`delayed by ${panel.delayMs} ms`);
 
     const { all = 0, ready } = watch.tally.on.get(panel.name) ?? {};
     const lost = `${all} ${all === 1 ? 'pod' : 'pods'} ${shown === 'unknown' ? 'last seen here' : 'unreachable'}`;
-    const none = hasListed ? 'no pods' : 'pods unknown';
-    const pods = all === 0 ? none : isReady ? `${ready} of ${all} pods Ready` : lost;
+    const none = namespace() ? `no pods in ${namespace()}` : 'no pods';
+    const counted = all === 0 ? none : isReady || shown === 'unread' ? `${ready} of ${all} pods Ready` : lost;
+    const pods = hasPods() ? counted : `pods${isForbidden(errors.pods) ? ': not permitted' : ' unknown'}`;
     // A machine that returns stays empty, which looks like a failed recovery.
-    panel.cells.classList.toggle('vacant', isReady && cells.size > 0 && !mode.isDense);
+    panel.cells.classList.toggle('vacant', isReady && !namespace() && cells.size > 0 && !mode.isDense);
     const state = parts.filter(Boolean).join(' · ');
     // Small panels show links only if some are down. Large panels always do, so that their height is stable.
     const links = machines.size < MANY || panel.links?.down > 0 ? linksOf(panel.links) : '';
@@ -330,7 +346,8 @@ export async function wall(place, signal) {
       else if (error.code === 403 || error.code === 404) next = Infinity;
       liveness.unanswered(error.code === 403 || error.code === 404 ? '' : NO_RESPONSE);
       leader = '';
-      text(stats.leader, '–');
+      errors.status = error;
+      figure(stats.leader, isForbidden(error), '–');
       frames.soon(...order);
       throw error;
     }
@@ -350,13 +367,14 @@ export async function wall(place, signal) {
     else if (faults.length > 0) failureView.hint(`${failureView.areKnown() ? '' : 'No machine has failed yet. '}Choose “Break things”, and kill a machine.`);
     else failureView.hint('No machine has failed since this page was opened.');
     leader = status.leader ?? '';
-    text(stats.leader, leader || 'none');
+    errors.status = null;
+    figure(stats.leader, false, leader || 'none');
     for (const node of [...(status.nodes ?? []), ...away]) {
       const panel = machine(node.name);
       panel.isElsewhere = away.includes(node);
       panel.lease = node.state === 'Ready' && !node.fenced ? node.leaseAgeMs : null;
       panel.runs = node.state === 'Stopped' || (source === '/console/machines' && node.pid === null) ? false : undefined;
-      panel.note = noteOf(node);
+      panel.note = warningOf(node);
       if (node.delayMs && panel.delayMs === 0) requests.mark(`${node.name} slowed`);
       [panel.delayMs, panel.links] = [node.delayMs, node.links];
       paintButtons(panel);
@@ -419,6 +437,7 @@ export async function wall(place, signal) {
 
   function changedPods(_, pods, changes) {
     loadRest();
+    arePodsListed = true;
     const now = performance.now();
     if (changes === null) {
       watch.reset(pods.values(), now);
@@ -482,12 +501,18 @@ export async function wall(place, signal) {
   function paintSummary() {
     nextSummary = performance.now() + SUMMARY_MS;
     const { ready, all } = watch.counts();
-    text(stats.ready, liveness.stale ? `?/${all || '?'}` : `${ready}/${all}`);
+    const counted = liveness.stale ? `?/${all || '?'}` : `${ready}/${all}`;
+    figure(stats.ready, isForbidden(errors.pods), hasPods() || liveness.stale ? counted : '–');
+    stats.pods.classList.toggle('stale', Boolean(liveness.stale));
     text(stats.pods, liveness.stale ? `pods: ${liveness.stale}` : 'pods Ready');
     const missing = `${all - ready} ${all - ready === 1 ? 'pod is' : 'pods are'} not Ready.`;
     failureView.outcome(liveness.stale ? '' : ready < all ? missing : 'All pods are Ready again.');
     stats.ready.classList.toggle('long', watch.tally.all >= 1_000);
-    text(stats.machines, `${liveness.stale === NO_RESPONSE ? '?' : order.filter(isUp).length}/${order.length}`);
+    const up = `${liveness.stale === NO_RESPONSE ? '?' : order.filter(isUp).length}/${order.length}`;
+    figure(stats.machines, isBlind(), liveness.known.size > 0 || errors.nodes === null ? up : '–');
+    failureView.deny(isBlind() ? errors.nodes : isForbidden(errors.pods) && errors.pods);
+    // A second note would cover the advice.
+    report(note, liveness.stale ? null : [errors.pods, errors.nodes].find((error) => error && !isForbidden(error)));
     stats.machines.classList.toggle('long', order.length >= 1_000);
     paintQueue();
   }
@@ -544,11 +569,14 @@ export async function wall(place, signal) {
     crash(pod).then((done) => done && notify(done), (error) => notify(error.message, true));
   });
 
-  // The wall already shows why its data is stale, and a notice would cover the advice.
-  const failed = (error) => error && !liveness.stale && notify(error.message, true);
+  const failed = (source) => (error) => {
+    errors[source] = error;
+    if (source === 'pods' && isForbidden(error) && cells.size > 0) changedPods([], new Map(), null);
+    frames.soon(...order);
+  };
   poll(STATUS_MS, signal, pollStatus);
   await Promise.all([
-    follow(pathOf(NODE), { signal, changed: changedNodes, failed }),
-    follow(pathOf(POD, namespace()), { signal, of: (columns, row) => podOf(columns, rowOf(columns, row)), changed: changedPods, failed }),
+    follow(pathOf(NODE), { signal, changed: changedNodes, failed: failed('nodes') }),
+    follow(pathOf(POD, namespace()), { signal, of: (columns, row) => podOf(columns, rowOf(columns, row)), changed: changedPods, failed: failed('pods') }),
   ]);
 }
