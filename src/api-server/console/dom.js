@@ -40,7 +40,7 @@ export function fill(element, ...children) {
 /** Like `fill`, but does not touch children that are already in place. */
 export function refill(element, children) {
   const wanted = new Set(children);
-  for (const child of [...element.children]) if (!wanted.has(child)) child.remove();
+  for (const child of Array.from(element.children)) if (!wanted.has(child)) child.remove();
   let at = element.firstElementChild;
   for (const child of children) {
     if (child === at) at = at.nextElementSibling;

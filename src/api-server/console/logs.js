@@ -15,7 +15,7 @@ const RETRY_MS = 1_000;
 const TAIL_OF_MANY = 50;
 const STREAMS_MAX = 30;
 /** Matches terminal escape sequences (ECMA-48), which are stripped. */
-const CONTROL_CODES = /\u001b(?:\[[0-?]*[ -/]*[@-~]|\][^\u0007]*\u0007|[@-Z\\-_])/g;
+const CONTROL_CODES = /\u001b(?:\[[0-?]*[ -/]*[@-~]|\][^\u0007]*\u0007|[@-Z\\-_])/g; // oxlint-disable-line no-control-regex
 
 /** A searchable log view that follows the end unless the user has scrolled up. */
 function paper(label) {

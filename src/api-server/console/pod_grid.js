@@ -177,7 +177,7 @@ export class PodGrid {
     const pitch = pitchOf(width, height, this.all.length);
     const paths = pathsOf(this.all.map(({ pod }) => pod.state), pitch, Math.max(1, Math.floor(width / pitch)));
     // Updating a path is cheaper than creating one.
-    for (const path of [...this.picture.children]) {
+    for (const path of Array.from(this.picture.children)) {
       const { state } = path.dataset;
       if (paths.has(state)) path.setAttribute('d', paths.get(state));
       else path.remove();
