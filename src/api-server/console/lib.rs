@@ -4,14 +4,15 @@
 //! ```text
 //!   index.html, style.css, tree.css, terminal.css, icon.svg
 //!   load.js        bootstrap: loads `all.js`, with retries
-//!   main.js        entry point: routing, sign-in, the menu
+//!   main.js        entry point: routing, sign-in, the menu; namespaces.js: its selector
 //!     ├── clusters.js     the overview of several clusters, and the switcher
 //!     ├── wall.js         machines, their pods, and fault injection
 //!     │                   pod_grid.js: one machine's pods; failures.js: the stopwatch and failure list;
 //!     │                   failure_history.js: earlier failures; mesh.js: links; probe.js: requests to a Service;
 //!     │                   rows.js: layout for many machines; frames.js: draws changes once a frame
 //!     ├── lists.js        kinds, and the objects of one kind
-//!     ├── object.js       one object; uses rollout.js, logs.js, exec.js, edit.js, versions.js and tasks.js
+//!     ├── object.js       one object; subject.js: its current version; actions.js: its buttons; drain.js
+//!     │                   its cards: rollout.js, related.js, logs.js with log_cursor.js, exec.js, edit.js, versions.js
 //!     │                   screen.js: the terminal; xterm.js: loads its library from vendor/; backlog.js: its queue
 //!     │                   details.js: cards for Ingresses, claims and Secrets; routes.js: an Ingress's URLs
 //!     ├── search.js       finds objects of any kind; catalog.js: reads and matches their names
@@ -21,6 +22,7 @@
 //!     │                   tree_replay.js: replays its supervisors' decisions
 //!     └── usage.js        resource usage of nodes and pods, and their processes
 //!   live.js        list and watch; cells.js: interprets table columns
+//!   slot.js        says that something is not permitted, or not current
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
 //!   armed.js       the "Break things" switch
 //!   dom.js         creates elements, never parsing text as markup
@@ -29,7 +31,8 @@
 //!   pages_test.mjs                   `node` tests of all pages against a mock cluster;
 //!                                    `tests/cluster/pods/console/` tests them in a browser
 //! ```
-//! The pages use the ordinary API with a token in a header. There is no cookie, so other sites cannot act with the
+//! The pages decide nothing that a command decides: for apply, edits, rollouts and drains, they call
+//! `phalanx-operations`. Otherwise they use the ordinary API, with a token in a header. There is no cookie, so other sites cannot act with the
 //! user's permissions. The gateway serves the pages at `/console/`. `phalanx console` serves them on the user's
 //! machine, with the user's credentials.
 //!

@@ -2,6 +2,7 @@
 import assert from 'node:assert/strict';
 
 import { browser, painted, until } from './test_dom.mjs';
+import { serveXterm, terminals } from './test_xterm.mjs';
 
 /** A name that contains markup. */
 const EVIL = '<img src=x onerror=alert(1)>';
@@ -226,6 +227,7 @@ globalThis.BroadcastChannel = class extends BroadcastChannel {
 };
 
 const { ids: { page, notice, menu, tools, drains }, go } = browser('#key=abc123', cluster);
+serveXterm();
 const has = (words) => until(words, () => page.textContent.includes(words), () => page.textContent);
 const button = (name) => page.querySelectorAll('button').find((element) => [element.textContent, element.getAttribute('aria-label')].includes(name));
 const press = async (name) => {
@@ -447,25 +449,20 @@ const tests = {
     }
   },
 
-  async 'a terminal sends its input, and shows the output as text'() {
+  async 'a terminal loads despite an aborted request, sends its input, and shows the output'() {
     go('#/object/core/pods/shop/web-1');
     await press('Open a terminal');
     await until('its size', () => typed.length > 0);
     const command = new URLSearchParams(asked.findLast((line) => line.includes('/exec')).split('?')[1]);
     assert.deepEqual([command.get('tty'), command.get('stdin'), command.get('stderr'), command.get('container')], ['true', 'true', null, 'c']);
     assert.deepEqual(typed[0], [4, '{"Width":80,"Height":24}']);
-    const keyboard = page.all().find((element) => element.getAttribute('aria-label') === 'Terminal');
-    assert.equal(document.activeElement, keyboard);
-    const terminal = page.all().find((element) => element.className === 'terminal');
-    keyboard.value = EVIL;
-    await keyboard.dispatch('input');
-    await until('an answer', () => terminal.textContent.includes(EVIL), () => terminal.textContent);
-    const liveRegion = page.all().find((element) => element.getAttribute('role') === 'log');
-    await terminal.dispatch('keydown', { target: keyboard, key: 'c', ctrlKey: true });
-    assert.deepEqual([typed.at(-1), page.querySelectorAll('img')], [[0, '\u0003'], []]);
-    await keyboard.dispatch('paste', { clipboardData: { getData: () => 'exit\n' } });
+    const terminal = terminals.at(-1);
+    terminal.type('ls');
+    await until('an answer', () => terminal.shown.includes('ls'), () => terminal.shown);
+    assert.deepEqual(typed.at(-1), [0, 'ls']);
+    terminal.type('exit\r');
     await has('The command exited with code 7.');
-    await until('words for who listens', () => liveRegion.textContent.includes('exit'), () => liveRegion.textContent);
+    assert.ok(!terminal.isDisposed, 'the output stays on the page');
     assert.ok(!button('Open a terminal').disabled);
   },
 

@@ -258,6 +258,10 @@ fn console_terminal_runs_a_shell_at_the_displayed_size() {
     browser.write("", "echo \"answer-$((6 * 7)) rows-$(stty size)\"\n");
     // The process sees the size of the displayed terminal.
     browser.until("an answer", "terminal().includes(`answer-42 rows-${terminalRows()} `)");
+    // xterm.js colors text with a style element and with an attribute, both of which the policy forbids.
+    browser.write("", "printf '\\033[38;5;196mindexed\\033[38;2;1;2;3mtrue\\033[m\\n'\n");
+    browser.until("an indexed color", "terminalColour('indexed') === 'rgb(255, 0, 0)'");
+    browser.until("a true color", "terminalColour('true') === 'rgb(1, 2, 3)'");
     browser.write("", "exit\n");
     browser.until(
         "its end",

@@ -106,10 +106,10 @@ fn console_search_names_the_kinds_that_its_user_may_not_list() {
     search(browser, "default");
     browser.shows("shop Ingress in default");
     assert_eq!(browser.evaluate("shows('my-login')"), false);
-    browser.until("the gaps", "/No permission: .*Secret/.test(document.querySelector('#page details').textContent)");
+    browser.until("the gaps", "/Not permitted: .*Secret/.test(document.querySelector('#page details').textContent)");
 
     browser.go("#/object/core/persistentvolumeclaims/default/data");
-    browser.shows("Nodeunknown");
+    browser.shows("NodeNot permitted to read its volume");
     session.assert_same_origin();
 }
 

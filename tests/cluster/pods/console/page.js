@@ -37,9 +37,11 @@ function until(what, is) {
 const shows = (words) => Boolean(document.getElementById('page')?.textContent.includes(words));
 const machine = (name) => [...document.querySelectorAll('.machine')].find((panel) => panel.querySelector('a').textContent === name);
 const logs = () => document.querySelector('[aria-label="Logs"]');
-const terminal = () => [...document.querySelectorAll('.terminal > div')].map((part) => part.textContent).join('');
+const terminal = () => document.querySelector('.xterm-rows').textContent.replaceAll('\u00a0', ' ');
 /** The number of rows on the terminal's screen, without the scrollback. */
-const terminalRows = () => document.querySelectorAll('.terminal > div:nth-of-type(2) > div').length;
+const terminalRows = () => document.querySelectorAll('.xterm-rows > div').length;
+/** The color of the terminal's text that consists of `words`. */
+const terminalColour = (words) => getComputedStyle([...document.querySelectorAll('.xterm-rows span')].find((span) => span.textContent === words)).color;
 
 /** The visible control with this name. */
 function control(name, kinds = 'a, button, input, label, summary') {
