@@ -19,6 +19,7 @@
 //!     ├── resources     get, list, create, update, patch and delete for any kind
 //!     ├── watch         streams of events
 //!     ├── history       past states of objects
+//!     ├── operations    apply, rollouts and drains for the console
 //!     ├── why           explains what blocks an object
 //!     ├── images        loads images into the cluster
 //!     ├── volume_backups: the backups of a namespace's claims
@@ -100,7 +101,10 @@ mod negotiate;
 mod node_authorizer;
 mod oidc;
 mod openid;
+#[cfg(feature = "console")]
+mod operations;
 mod origin;
+mod own;
 mod ports;
 mod pretty;
 mod process;

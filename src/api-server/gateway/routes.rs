@@ -31,6 +31,8 @@ use super::flow::{self, Flow, Place};
 use super::long_running::{LongRunning, Shown};
 use super::negotiate::Encoding;
 use super::oidc::Issuers;
+#[cfg(feature = "console")]
+use super::operations::answer as operation;
 use super::request::{self, Query, ResourceRequest, Target, Verb};
 use super::requests::{Counted, Requests};
 use super::user::User;
@@ -88,6 +90,8 @@ pub struct Gate {
     pub join_timeout: Duration,
     pub explaining: Semaphore,
     pub listing_backups: Semaphore,
+    #[cfg(feature = "console")]
+    pub operations: phalanx_operations::Routes,
     /// Limits concurrent compression.
     packing: Arc<Semaphore>,
     /// See [`Gate::has_caught_up`].
@@ -126,6 +130,8 @@ impl Gate {
             join_timeout: Patience::default().join,
             explaining: Semaphore::new(EXPLAINING_MAX),
             listing_backups: Semaphore::new(LISTING_BACKUPS_MAX),
+            #[cfg(feature = "console")]
+            operations: phalanx_operations::Routes::default(),
             packing: Arc::new(Semaphore::new(compress::PLACES)),
             caught_up: OnceCell::new(),
         }
@@ -203,11 +209,17 @@ pub fn router(gate: Arc<Gate>) -> Router {
         .route("/phalanx/v1/security", get(cluster_security))
         .route("/phalanx/v1/tokens/{id}", delete(delete_token))
         .route("/phalanx/v1/why/{*path}", get(why::answer))
+        .route("/phalanx/v1/operations/{name}", any(operation))
         .route("/console", get(console_page))
         .route("/console/", get(console_page))
         .route("/console/{name}", get(console_page))
         .fallback(anything)
         .with_state(gate)
+}
+
+#[cfg(not(feature = "console"))]
+async fn operation() -> Response {
+    console_page().await
 }
 
 #[cfg(not(feature = "console"))]

@@ -69,6 +69,7 @@ pub use gather::survey::{failing_pods, survey};
 pub use gather::{Api, STATUS_PATH, ask, ask_ignoring_load};
 pub use placement::tied_to;
 pub use ports::ports_in_use;
+pub use rollback::own_rollback;
 use serde_json::{Value, json};
 pub use source::Source;
 

@@ -26,20 +26,26 @@ pub fn finding(object: &Value, facts: &Facts) -> Option<Finding> {
         Some(_) => return None,
     }
 
+    let message = own_rollback(object, &facts.past, &facts.pods)?;
+    let finding = Finding::new(because("Its latest release was rolled back", message));
+    Some(finding.helped_by("correct the release, and apply it again"))
+}
+
+/// Why a workload's controller has rolled it back, unless a template was applied since. `events` are oldest first.
+pub fn own_rollback<'a>(object: &'a Value, events: &'a [Value], pods: &[Value]) -> Option<&'a str> {
     let reason = format!("{}Rollback", meta::kind(object));
     let is_it = |event: &&Value| event["reason"] == reason && event["involvedObject"]["uid"] == meta::uid(object);
-    let event = facts.past.iter().rfind(is_it);
+    let event = events.iter().rfind(is_it);
 
     let message = match meta::kind(object) {
         "Deployment" => str_at(condition(object, ROLLED_BACK)?, "/message"),
         _ => str_at(event?, "/message"),
     };
-    let mut revisions = facts.pods.iter().filter_map(|pod| meta::label(pod, "controller-revision-hash"));
+    let mut revisions = pods.iter().filter_map(|pod| meta::label(pod, "controller-revision-hash"));
     let is_superseded = revisions.any(|revision| !message.contains(revision))
         || event.is_some_and(|event| event["message"] == message && is_applied_after(object, event));
 
-    let finding = Finding::new(because("Its latest release was rolled back", message));
-    (!is_superseded).then(|| finding.helped_by("correct the release, and apply it again"))
+    (!is_superseded).then_some(message)
 }
 
 fn is_applied_after(object: &Value, event: &Value) -> bool {

@@ -16,6 +16,7 @@
 mod connection;
 mod contexts;
 mod once;
+mod operations;
 mod plugin;
 mod repeat;
 mod servers;
@@ -40,6 +41,7 @@ pub use phalanx_api::patch::{APPLY_PATCH, JSON_PATCH, MERGE_PATCH, STRATEGIC_MER
 use phalanx_local::installed;
 use phalanx_local::kubeconfig::{self, Merged};
 use phalanx_local::layout::NodeDir;
+use phalanx_operations::api::{check_size, warning_text};
 use phalanx_security::join::MemberRecord;
 use phalanx_security::renewal::{Life, now_s, system_clock};
 use phalanx_security::{certificate_life, certificates, ended_advice};
@@ -71,8 +73,6 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(1);
 /// How often a truncated response is retried.
 const TRUNCATED_RETRIES_MAX: u32 = 3;
-/// Maximum size of a request body, as in Kubernetes and in our API server.
-const REQUEST_BYTES_MAX: usize = 3 * 1024 * 1024;
 
 /// The `Accept` header that requests a table, with plain JSON as the fallback.
 pub const ACCEPT_TABLE: &str = "application/json;as=Table;v=v1;g=meta.k8s.io,application/json";
@@ -101,6 +101,8 @@ pub struct ApiClient {
     timeout: Option<Duration>,
     /// The server warnings printed so far. `None` suppresses warnings.
     warnings: Option<Warnings>,
+    /// Receives the warnings instead of standard error. See [`ApiClient::collecting`].
+    collected: Option<Arc<parking_lot::Mutex<Vec<String>>>>,
 }
 
 /// The configuration for connecting to other servers, and whether they have been discovered.
@@ -254,6 +256,7 @@ impl ApiClient {
             config: None,
             timeout: None,
             warnings: Some(Warnings::default()),
+            collected: None,
         }
     }
 
@@ -310,10 +313,7 @@ impl ApiClient {
         payload: Payload<'_>,
     ) -> Result<(usize, Response<Body>), CliError> {
         // A server that closes the connection during the upload would look unreachable.
-        if payload.body.len() > REQUEST_BYTES_MAX {
-            let message = format!("request too large: the API accepts at most {} MiB", REQUEST_BYTES_MAX >> 20);
-            return Err(CliError::Server { code: 413, reason: "RequestEntityTooLarge".into(), message });
-        }
+        check_size(&payload.body)?;
         let path = format!("{}{path}", self.root);
         let mut request = Request::builder().method(method).uri(path.as_str()).header(header::ACCEPT, accept);
         if !payload.media_type.is_empty() {
@@ -322,10 +322,9 @@ impl ApiClient {
         let request = request.body(Bytes::from(payload.body)).map_err(|e| CliError::new(format!("{path}: {e}")))?;
         let (at, response) = self.execute(request).await?;
         for warning in response.headers().get_all(header::WARNING) {
-            if let Some(text) = std::str::from_utf8(warning.as_bytes()).ok().and_then(warning_text)
-                && self.warnings.as_ref().is_some_and(|warnings| warnings.is_new(&text))
-            {
-                error::warn(&format!("Warning: {text}"));
+            let Some(text) = std::str::from_utf8(warning.as_bytes()).ok().and_then(warning_text) else { continue };
+            if self.collected.is_some() || self.warnings.as_ref().is_some_and(|warnings| warnings.is_new(&text)) {
+                phalanx_operations::Api::warn(self, text);
             }
         }
         let status = response.status();
@@ -623,13 +622,6 @@ fn source(global: &Global) -> String {
 pub fn elsewhere(member: &MemberRecord) -> String {
     let what = if member.witness_id.is_some() { "a witness" } else { "an agent" };
     format!("{} is {what}: run the command on a server, or copy a server's kubeconfig", member.name)
-}
-
-/// The text of a `Warning: 299 - "text"` header (RFC 7234, section 5.5).
-fn warning_text(header: &str) -> Option<String> {
-    let quoted = header.splitn(3, ' ').nth(2)?;
-    let inner = quoted.trim().strip_prefix('"')?.strip_suffix('"')?;
-    Some(inner.replace("\\\"", "\"").replace("\\\\", "\\"))
 }
 
 /// The current context, with its name.

@@ -7,6 +7,8 @@ use std::net::IpAddr;
 use std::process::ExitCode;
 
 use axum::http::Uri;
+use phalanx_operations::Error;
+use phalanx_operations::error::{FROM_SERVER, INVALID, refused};
 use phalanx_sys::errors::{Cause, in_one_line};
 use phalanx_sys::journal::{self, Priority};
 use serde_json::Value;
@@ -16,10 +18,6 @@ use crate::text::harmless;
 /// Exit code of a failed command. An invalid command line exits with 2, and an interrupted command with 128 plus the
 /// signal number, as in shells.
 pub const EXIT_FAILURE: u8 = 1;
-/// kubectl's prefix for server errors. Scripts match on it.
-const FROM_SERVER: &str = "Error from server";
-/// Separates an object from its validation errors in a server message.
-const INVALID: &str = " is invalid: ";
 /// The longest error that is printed in full. An error may quote a value of any size from a file.
 const PRINTED_BYTES_MAX: usize = 16 * 1024;
 
@@ -59,26 +57,6 @@ pub enum CliError {
     /// Standard output was closed by its reader.
     #[error("broken pipe")]
     BrokenPipe,
-}
-
-/// Formats a server error as kubectl does.
-fn refused(reason: &str, message: &str) -> String {
-    match reason {
-        "" => format!("{FROM_SERVER}: {message}"),
-        "Unauthorized" => format!("You must be logged in to the server ({message})"),
-        "Invalid" => {
-            let (object, why) = message.split_once(INVALID).unwrap_or_default();
-            match object.split_once(' ') {
-                // A server names the group, too: `Deployment.apps "web"`.
-                Some((kind, name)) if !kind.is_empty() && name.starts_with('"') => {
-                    format!("The {} {name}{INVALID}{why}", kind.split('.').next().unwrap_or(kind))
-                }
-                // A request that is not an object has neither kind nor name.
-                _ => format!("The request{INVALID}{}", message.trim_start_matches(" \"\" is invalid: ")),
-            }
-        }
-        _ => format!("{FROM_SERVER} ({reason}): {message}"),
-    }
 }
 
 /// Returns advice for an unreachable server.
@@ -148,6 +126,26 @@ impl CliError {
         let text = String::from_utf8_lossy(body);
         let line = text.lines().map(str::trim).find(|l| !l.is_empty()).unwrap_or("no explanation");
         Self::Server { code, reason: format!("HTTP {code}"), message: line.chars().take(200).collect() }
+    }
+}
+
+impl From<Error> for CliError {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Message(message) | Error::Conflict(message) => Self::Message(message),
+            Error::Server { code, reason, message } => Self::Server { code, reason, message },
+            Error::Client(cause) => cause.downcast::<Self>().map_or_else(Self::new, |own| *own),
+        }
+    }
+}
+
+impl From<CliError> for Error {
+    fn from(error: CliError) -> Self {
+        match error {
+            CliError::Message(message) => Self::Message(message),
+            CliError::Server { code, reason, message } => Self::Server { code, reason, message },
+            other => Self::Client(Box::new(other)),
+        }
     }
 }
 

@@ -2,16 +2,16 @@
 //!
 //! Does no I/O; the caller passes in the current time.
 
-use std::borrow::Cow;
 use std::time::Duration;
 
 use jiff::Timestamp;
 use phalanx_api::quantity;
 pub use phalanx_api::quantity::human_duration;
+pub use phalanx_operations::text::{harmless, without_managed_fields};
 pub use phalanx_why::text::{
     NONE, counted, int_at, list_at, name, namespace, pairs, parse_time, query, scalar, str_at,
 };
-use serde_json::{Map, Value};
+use serde_json::Value;
 
 use crate::CliError;
 
@@ -85,61 +85,14 @@ pub fn words(command: &str) -> Vec<String> {
     words
 }
 
-/// Makes untrusted text safe for a terminal by escaping ESC and carriage return, as kubectl does.
-pub fn harmless(text: &str) -> Cow<'_, str> {
-    match text.contains(['\u{1b}', '\r']) {
-        true => text.replace('\u{1b}', "^[").replace('\r', "\\r").into(),
-        false => text.into(),
-    }
-}
-
-/// Removes `managedFields`, as kubectl does.
-pub fn without_managed_fields(mut object: Value) -> Value {
-    if let Some(items) = object.get_mut("items").and_then(Value::as_array_mut) {
-        for item in items {
-            *item = without_managed_fields(item.take());
-        }
-    }
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.remove("managedFields");
-    }
-    object
-}
-
 /// As JSON with four spaces and sorted keys, as kubectl prints it, with a line feed.
 pub fn json(value: &Value) -> Result<String, CliError> {
-    use serde::Serialize;
-    let mut out = Vec::new();
-    let formatter = serde_json::ser::PrettyFormatter::with_indent(b"    ");
-    sorted(value).serialize(&mut serde_json::Serializer::with_formatter(&mut out, formatter))?;
-    out.push(b'\n');
-    String::from_utf8(out).map_err(CliError::new)
+    Ok(phalanx_operations::text::json(value)?)
 }
 
 /// As YAML with sorted keys, as kubectl prints it.
 pub fn yaml(value: &Value) -> Result<String, CliError> {
-    let mut options = serde_saphyr::SerializerOptions::default();
-    options.compact_list_indent = true;
-    options.prefer_block_scalars = true;
-    options.folded_wrap_chars = usize::MAX;
-    options.min_fold_chars = usize::MAX;
-    let mut text = serde_saphyr::to_string_with_options(&sorted(value), options).map_err(CliError::new)?;
-    if !text.ends_with('\n') {
-        text.push('\n');
-    }
-    Ok(text)
-}
-
-fn sorted(value: &Value) -> Value {
-    match value {
-        Value::Object(map) => {
-            let mut entries: Vec<(&String, &Value)> = map.iter().collect();
-            entries.sort_by_key(|(key, _)| *key);
-            Value::Object(entries.into_iter().map(|(k, v)| (k.clone(), sorted(v))).collect::<Map<_, _>>())
-        }
-        Value::Array(items) => Value::Array(items.iter().map(sorted).collect()),
-        other => other.clone(),
-    }
+    Ok(phalanx_operations::text::yaml(value)?)
 }
 
 /// Formats a duration as `843 ms` or `1.204 s`.
@@ -161,6 +114,8 @@ pub fn shell_word(path: &std::path::Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::borrow::Cow;
+
     use serde_json::json;
 
     use super::*;

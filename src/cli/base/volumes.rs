@@ -8,13 +8,12 @@ pub mod deleted;
 use std::collections::HashMap;
 
 use phalanx_api::meta;
-use phalanx_api::replication::Record;
 use phalanx_api::volume_data::{
-    BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, MOVE_TO, STOPPED_PODS, StoppedPods,
-    TRANSFER, Transfer,
+    BACKUP, BACKUP_STATUS, BackupStatus, DATA_STATUS, DataState, DataStatus, STOPPED_PODS, StoppedPods,
 };
 use phalanx_local::status::dates::is_volume_backup_overdue;
-use phalanx_pods::volumes::{LOCAL_PATH, MADE, PROVISIONED_BY, is_built_in};
+pub use phalanx_operations::volumes::{LocalVolume, NAMED_MAX, VOLUMES_PATH, some_of};
+use phalanx_pods::volumes::{LOCAL_PATH, PROVISIONED_BY, is_built_in};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -22,13 +21,10 @@ use crate::CliError;
 use crate::client::ApiClient;
 use crate::text::{human_duration, list_at, str_at};
 
-pub const VOLUMES_PATH: &str = "/api/v1/persistentvolumes";
 pub const CLASSES_PATH: &str = "/apis/storage.k8s.io/v1/storageclasses";
 
 /// The annotation of a claim that waits for an outside provisioner, or got its volume from one.
 const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
-/// A line names at most this many claims.
-pub const NAMED_MAX: usize = 5;
 
 /// A claim whose volume is, or will be, a directory of a built-in provisioner, or that asks for backups in vain.
 #[derive(Clone, Debug, Default, Serialize)]
@@ -59,25 +55,6 @@ pub struct LocalClaim {
     pub data: Option<DataStatus>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stopped: Option<StoppedPods>,
-}
-
-/// A volume of a built-in provisioner.
-#[derive(Clone, Debug, Default, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub struct LocalVolume {
-    pub name: String,
-    /// For a replicated volume, that of its primary copy.
-    pub node: String,
-    /// Whether its directory was ever created.
-    pub is_made: bool,
-    pub move_to: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub replication: Option<Record>,
-    #[serde(skip)]
-    pub transfer: Option<Transfer>,
-    /// The namespace and name of its claim, while it is bound.
-    #[serde(skip)]
-    pub claim: Option<(String, String)>,
 }
 
 /// The state of a claim's scheduled backups.
@@ -112,9 +89,7 @@ pub async fn read(client: &ApiClient, namespace: Option<&str>) -> Result<Vec<Loc
 
 /// Reads the volumes whose only directory is on a node. Replicated ones are not among them.
 pub async fn on_node(client: &ApiClient, node: &str) -> Result<Vec<LocalVolume>, CliError> {
-    let all = client.get(VOLUMES_PATH).await?;
-    let local = list_at(&all, "/items").iter().filter_map(LocalVolume::of);
-    Ok(local.filter(|volume| volume.node == node && volume.is_made && volume.replication.is_none()).collect())
+    Ok(phalanx_operations::volumes::on_node(client, node).await?)
 }
 
 pub fn claims_path(namespace: Option<&str>) -> String {
@@ -154,14 +129,6 @@ pub fn local_claims(claims: &[Value], volumes: &[Value], classes: &[Value]) -> V
 /// The names of the classes whose claims can be filled from a backup.
 pub fn built_in_classes(classes: &[Value]) -> Vec<&str> {
     classes.iter().filter(|class| is_built_in(str_at(class, "/provisioner"))).map(meta::name).collect()
-}
-
-/// Joins the first few names, and counts the others.
-pub fn some_of(names: &[String]) -> String {
-    match names.split_at_checked(NAMED_MAX) {
-        Some((first, others)) if !others.is_empty() => format!("{} and {} more", first.join(", "), others.len()),
-        _ => names.join(", "),
-    }
 }
 
 impl LocalClaim {
@@ -259,39 +226,10 @@ fn ago(at_s: i64, now_s: i64) -> Option<String> {
     (at_s > 0).then(|| format!("{} ago", human_duration(now_s.saturating_sub(at_s).max(0))))
 }
 
-impl LocalVolume {
-    /// Returns `None` for a volume of another provisioner.
-    pub fn of(volume: &Value) -> Option<Self> {
-        if !meta::annotation(volume, PROVISIONED_BY).is_some_and(is_built_in) {
-            return None;
-        }
-
-        let node = str_at(volume, "/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0");
-        let claim = (str_at(volume, "/spec/claimRef/namespace"), str_at(volume, "/spec/claimRef/name"));
-        let is_bound = str_at(volume, "/status/phase") == "Bound";
-        Some(Self {
-            name: meta::name(volume).to_owned(),
-            node: node.to_owned(),
-            is_made: meta::annotation(volume, MADE).is_some(),
-            move_to: meta::annotation(volume, MOVE_TO).filter(|node| !node.is_empty()).map(str::to_owned),
-            replication: Record::of_object(volume),
-            transfer: meta::annotation(volume, TRANSFER).and_then(|text| serde_json::from_str(text).ok()),
-            claim: is_bound.then(|| (claim.0.to_owned(), claim.1.to_owned())),
-        })
-    }
-
-    /// Returns the volume's claim as `NAMESPACE/NAME`, or its own name if it has none.
-    pub fn label(&self) -> String {
-        match &self.claim {
-            Some((namespace, name)) => format!("{namespace}/{name}"),
-            None => format!("{} (no claim)", self.name),
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use phalanx_api::replication;
+    use phalanx_pods::volumes::MADE;
     use serde_json::json;
 
     use super::*;

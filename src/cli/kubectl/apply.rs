@@ -1,7 +1,7 @@
 //! `phalanx apply`: creates or updates the objects in a manifest, one document at a time.
 //!
 //! As in kubectl's client-side apply, a missing object is created with the last-applied annotation, and an existing one
-//! gets a three-way patch (see [`three_way`]). `--server-side` lets the server merge; [`take_over`] migrates field
+//! gets a three-way patch (see [`apply::client_side`]). `--server-side` lets the server merge; [`take_over`] migrates field
 //! ownership to it. A failed document does not stop the others: each failure is reported, and the exit code is 1.
 //! Only a Compose project that asks for rollback stops at the first failure, and returns as a whole (`attempt`).
 
@@ -18,14 +18,16 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use phalanx_api::patch::three_way::{self, LAST_APPLIED};
 use phalanx_api::release::Membership;
-use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, MERGE_PATCH, Payload, STRATEGIC_PATCH};
+use phalanx_cli_base::client::{APPLY_PATCH, ApiClient, JSON, Payload};
 use phalanx_cli_base::error::{remark, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::{Need, live};
+use phalanx_operations::Error;
+use phalanx_operations::apply::{self, FIELD_MANAGER, Failure, Mode, Options, check_name, explain};
+pub(crate) use phalanx_operations::apply::{SERVERS_METADATA, noted};
 use serde_json::Value;
 
 use self::earlier::Earlier;
@@ -33,33 +35,19 @@ use self::pass::Pass;
 use self::release::Release;
 use self::scope::Scope;
 use crate::compose::Projects;
-use crate::discovery::{Resource, Resources};
+use crate::discovery::Resources;
 use crate::last_applied::ApplyCommand;
-use crate::manifest::{Chosen, DryRun, Intent, Place, Validation, at};
+use crate::manifest::{Chosen, DryRun, Intent, Place, Validation};
 use crate::outcome::{Outcomes, Trial};
 use crate::replace::Removal;
 use crate::takeover::{is_rollback, take_over};
 use crate::{last_applied, refusal, replace};
 
-/// The default field manager.
-pub(crate) const FIELD_MANAGER: &str = "phalanx-client-side-apply";
 const FIELD_MANAGER_SERVER_SIDE: &str = "phalanx";
 
 /// `replace` shares `--timeout`, but waits only for deletions.
 const TIMEOUT_HELP: &str = "How long to wait, such as 30s or 10m [default: 5m for --progress, or longer for a Compose \
                             release with rollback; no limit for a deletion]";
-
-/// Metadata that only a server writes.
-pub(crate) const SERVERS_METADATA: [&str; 8] = [
-    "creationTimestamp",
-    "deletionGracePeriodSeconds",
-    "deletionTimestamp",
-    "generation",
-    "managedFields",
-    "resourceVersion",
-    "selfLink",
-    "uid",
-];
 
 /// Arguments of `phalanx apply`.
 #[derive(Args, Clone, Debug)]
@@ -276,40 +264,12 @@ async fn write(
     args: &ApplyArgs,
     release: Option<&Membership>,
 ) -> Result<(Value, &'static str), CliError> {
-    let named = |error| at(place, &format!("{} \"{}\"", intent.resource.kind, intent.name), error);
-    if intent.name.is_empty() {
-        return Err(named(CliError::new("metadata.name is required by apply; `phalanx create -f` can generate one")));
-    }
+    check_name(intent, place)?;
     let applied = match args.server_side {
         true => server_side(client, intent, args, release).await,
         false => client_side(client, intent, args, release).await,
     };
-    applied.map_err(|error| named(explained(error)))
-}
-
-/// Adds advice to errors that are caused by how `apply` works rather than by the manifest.
-fn explained(error: CliError) -> CliError {
-    match error {
-        CliError::Server { code, reason, message } if message.starts_with("Apply failed with ") => {
-            let help = "use --force-conflicts to take ownership, or remove these fields from the manifest";
-            CliError::Server { code, reason, message: format!("{}; {help}", conflicts(&message)) }
-        }
-        CliError::Server { code, reason, message } if message.contains("metadata.annotations: Too long") => {
-            let help = "`apply` stores a copy of the object in an annotation; `phalanx create -f` does not";
-            CliError::Server { code, reason, message: format!("{message}; {help}") }
-        }
-        other => other,
-    }
-}
-
-/// Joins the server's multi-line list of conflicts into one line.
-fn conflicts(message: &str) -> String {
-    message.lines().fold(String::new(), |joined, line| match line.strip_prefix("- ") {
-        _ if joined.is_empty() => line.to_owned(),
-        Some(field) if joined.ends_with(':') => format!("{joined} {field}"),
-        Some(field) => format!("{joined}, {field}"),
-        None => format!("{joined}; {line}"),
-    })
+    applied.map_err(|error| explain(intent, place, error.into()).into())
 }
 
 /// Creates or patches the object, and returns which it did.
@@ -319,30 +279,27 @@ async fn client_side(
     args: &ApplyArgs,
     release: Option<&Membership>,
 ) -> Result<(Value, &'static str), CliError> {
-    let wanted = Wanted::of(intent);
-    let live = match client.find(&intent.path()).await? {
-        Some(live) => live,
-        None if args.dry_run == DryRun::Client => return Ok((wanted.object, "created")),
-        None => {
-            match client.post(&format!("{}{}", intent.list_path(), parameters(args, release)), &wanted.object).await {
-                // The object was created concurrently, so patch it.
-                Err(error) if error.is_already_exists() => client.get(&intent.path()).await?,
-                other => return Ok((other?, "created")),
-            }
-        }
+    let mode = match args.dry_run {
+        DryRun::None => Mode::Real,
+        DryRun::Server => Mode::ServerDryRun,
+        DryRun::Client => Mode::ClientDryRun,
     };
-    match patch(client, intent, &wanted, live, args, release).await {
+    let options = Options { parameters: parameters(args, release), mode, is_pinned: false };
+    let live = client.find(&intent.path()).await?;
+
+    match apply::client_side(client, intent, live, &options).await {
+        Ok((object, action)) => Ok((object, action.word())),
         // The manifest is outdated (409 Conflict) or a field is immutable (422 Invalid). An object with a field of the
         // wrong type could not be re-created either.
-        Err(CliError::Server { code: 409 | 422, message, .. })
+        Err(Failure::Patch(Error::Server { code: 409 | 422, message, .. }))
             if args.force && args.dry_run == DryRun::None && refusal::of_patch(&message).is_none() =>
         {
             let release = release.map(|release| Membership { replaces: true, ..release.clone() });
             let parameters = parameters(args, release.as_ref());
-            let recreate = replace::recreate(client, intent, &wanted.object, &parameters, &args.removal).await;
+            let recreate = replace::recreate(client, intent, &noted(intent), &parameters, &args.removal).await;
             Ok((recreate?, "configured"))
         }
-        patched => patched,
+        Err(Failure::Create(error) | Failure::Patch(error)) => Err(error.into()),
     }
 }
 
@@ -356,105 +313,6 @@ fn parameters(args: &ApplyArgs, release: Option<&Membership>) -> String {
         ("release", release.map_or("", |release| release.id.as_str())),
         ("releaseReplaces", if release.is_some_and(|release| release.replaces) { "true" } else { "" }),
     ])
-}
-
-/// The desired state from a manifest, without server-managed fields.
-struct Wanted {
-    /// The object, with the last-applied annotation.
-    object: Value,
-    /// The manifest's `resourceVersion`, or empty. The live object must not be newer.
-    version: String,
-}
-
-impl Wanted {
-    /// Strips server-managed fields, so that the output of `get -o yaml` can be applied again, even after a deletion.
-    fn of(intent: &Intent) -> Self {
-        let mut object = intent.object.clone();
-        let version = version(&object).to_owned();
-        // kubectl keeps `null` and `{}` in the annotation, so drop those only after writing it.
-        let is_meaningful = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
-        drop_servers_part(&mut object, &intent.resource, is_meaningful);
-        // Such a copy is never updated, and may be larger than an annotation.
-        if !live::is_copy(&object) {
-            object = three_way::with_last_applied(&object);
-        }
-        drop_servers_part(&mut object, &intent.resource, |_| true);
-        Self { object, version }
-    }
-
-    /// Adds a precondition to a patch, so that it fails if the manifest is older than the live object.
-    fn checked(&self, mut change: Value, live: &Value) -> Value {
-        if !self.version.is_empty() && self.version != version(live) {
-            change["metadata"]["resourceVersion"] = self.version.as_str().into();
-        }
-        change
-    }
-}
-
-/// Returns an object as `apply` creates it, with the last-applied annotation.
-pub(crate) fn noted(intent: &Intent) -> Value {
-    Wanted::of(intent).object
-}
-
-/// Removes the server-managed fields whose values satisfy `drops`.
-fn drop_servers_part(object: &mut Value, resource: &Resource, drops: impl Fn(&Value) -> bool) {
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        metadata.retain(|name, value| !SERVERS_METADATA.contains(&name.as_str()) || !drops(value));
-    }
-    if resource.subresources.iter().any(|name| name == "status")
-        && let Some(object) = object.as_object_mut()
-    {
-        object.retain(|name, value| name != "status" || !drops(value));
-    }
-}
-
-async fn patch(
-    client: &ApiClient,
-    intent: &Intent,
-    wanted: &Wanted,
-    live: Value,
-    args: &ApplyArgs,
-    release: Option<&Membership>,
-) -> Result<(Value, &'static str), CliError> {
-    let mut last = three_way::last_applied(&live);
-    if let Some(last) = &mut last {
-        drop_servers_part(last, &intent.resource, |_| true);
-    } else if args.dry_run == DryRun::None {
-        warn(&format!(
-            "Warning: resource {}/{} is missing the {LAST_APPLIED} annotation, which apply needs to detect removed fields; it has been added",
-            intent.resource.plural, intent.name
-        ));
-    }
-    let Some(change) = three_way::strategic(last.as_ref(), &wanted.object, &live) else {
-        return Ok((live, "unchanged"));
-    };
-    if !text::str_at(&live, "/metadata/deletionTimestamp").is_empty() {
-        warn(&format!(
-            "Warning: Detected changes to resource {} which is currently being deleted.",
-            intent.resource.display(&intent.name)
-        ));
-    }
-    if args.dry_run == DryRun::Client {
-        return Ok((wanted.object.clone(), "configured"));
-    }
-    let path = format!("{}{}", intent.path(), parameters(args, release));
-    let changed = match client.patch(&path, STRATEGIC_PATCH, &wanted.checked(change, &live)).await {
-        // Custom resources have no merge keys (415 UnsupportedMediaType).
-        Err(CliError::Server { code: 415, .. }) => {
-            let Some(change) = three_way::merge(last.as_ref(), &wanted.object, &live) else {
-                return Ok((live, "unchanged"));
-            };
-            client.patch(&path, MERGE_PATCH, &wanted.checked(change, &live)).await?
-        }
-        other => other?,
-    };
-    // The server normalizes values such as `cpu: 0.5` and `hostNetwork: false`, so a patch may change nothing.
-    let is_same = if args.dry_run == DryRun::None { version(&changed) == version(&live) } else { changed == live };
-    Ok((changed, if is_same { "unchanged" } else { "configured" }))
-}
-
-fn version(object: &Value) -> &str {
-    text::str_at(object, "/metadata/resourceVersion")
 }
 
 async fn server_side(
@@ -492,19 +350,4 @@ async fn server_side(
         }
     }
     Ok((applied, "serverside-applied"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn conflicts_are_reported_in_one_line() {
-        let one = "Apply failed with 1 conflict: conflict with \"kubectl\" using v1: .data.a";
-        assert_eq!(conflicts(one), one);
-        let two = "Apply failed with 3 conflicts: conflicts with \"a\":\n- .data.x\n- .data.y\nconflicts with \"b\":\n- .data.z";
-        let said =
-            "Apply failed with 3 conflicts: conflicts with \"a\": .data.x, .data.y; conflicts with \"b\": .data.z";
-        assert_eq!(conflicts(two), said);
-    }
 }

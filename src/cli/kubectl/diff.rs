@@ -6,11 +6,12 @@
 use std::path::Path;
 
 use clap::Args;
-use phalanx_api::patch::three_way::LAST_APPLIED;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{complain, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::{CliError, Global, past, text};
+use phalanx_operations::diff::masked;
+pub use phalanx_operations::diff::without_note;
 use serde_json::Value;
 
 use crate::apply::{self, ApplyArgs};
@@ -259,35 +260,6 @@ fn write(folder: &Path, name: &str, object: Value) -> Result<(), CliError> {
     Ok(std::fs::write(folder.join(name), text::yaml(&object)?)?)
 }
 
-/// Removes the last-applied annotation, which would repeat each change and expose Secret values.
-pub fn without_note(mut object: Value) -> Value {
-    let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) else { return object };
-    if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
-        annotations.remove(LAST_APPLIED);
-        if annotations.is_empty() {
-            metadata.remove("annotations");
-        }
-    }
-    object
-}
-
-/// Masks the values of a Secret, showing only whether each one changes.
-fn masked(mut now: Option<Value>, mut then: Value) -> (Option<Value>, Value) {
-    if then["kind"] != "Secret" || then["apiVersion"] != "v1" {
-        return (now, then);
-    }
-    let before = now.as_ref().map_or(Value::Null, |now| now["data"].clone());
-    let after = then["data"].clone();
-    for (object, other, when) in [(now.as_mut(), &after, "before"), (Some(&mut then), &before, "after")] {
-        let Some(object) = object else { continue };
-        for (key, value) in object.get_mut("data").and_then(Value::as_object_mut).into_iter().flatten() {
-            let is_same = other[key.as_str()].is_null() || other[key.as_str()] == *value;
-            *value = if is_same { "***".into() } else { format!("*** ({when})").into() };
-        }
-    }
-    (now, then)
-}
-
 /// Prints the differences between two directories, and returns whether there are any.
 async fn compare(live: &Path, merged: &Path) -> Result<bool, CliError> {
     let own = std::env::var("KUBECTL_EXTERNAL_DIFF").ok().filter(|program| !program.trim().is_empty());
@@ -309,6 +281,7 @@ async fn compare(live: &Path, merged: &Path) -> Result<bool, CliError> {
 
 #[cfg(test)]
 mod tests {
+    use phalanx_api::patch::three_way::LAST_APPLIED;
     use serde_json::json;
 
     use super::*;

@@ -1,24 +1,22 @@
 //! `phalanx drain`: cordons a node and evicts its pods, respecting disruption budgets.
 
-mod handover;
-
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
 use jiff::Timestamp;
-use phalanx_api::kinds::pod_has_ended;
-use phalanx_api::meta::{self, MIRROR};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{self, list_at, query, str_at};
-use phalanx_cli_base::volumes::{self, LocalVolume, some_of};
+use phalanx_cli_base::text::{self, list_at, str_at};
 use phalanx_cli_base::{CliError, Global};
-use serde_json::{Value, json};
+use phalanx_operations::Error;
+use phalanx_operations::drain::eviction::{self, Outcome, Removal};
+use phalanx_operations::drain::handover::Handover;
+use phalanx_operations::drain::{self, Fate};
+use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use self::handover::Handover;
 use crate::cordon::{self, CordonArgs};
 use crate::discovery::{Resource, Resources, select};
 use crate::manifest::DryRun;
@@ -27,6 +25,9 @@ use crate::wait::{Wanted, until};
 
 /// Delay before retrying an eviction that a disruption budget blocked, as in kubectl.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
+/// How often a drain checks that its node is still cordoned.
+const CORDON_POLL: Duration = Duration::from_secs(1);
+const UNCORDONED: &str = "it was uncordoned";
 
 /// Arguments of `phalanx drain`.
 #[derive(Args, Clone, Debug)]
@@ -92,27 +93,21 @@ enum Action {
 }
 
 fn action(pod: &Value, args: &DrainArgs, now: Timestamp) -> Action {
-    if !pod["metadata"]["annotations"][MIRROR].is_null() {
-        return Action::Stays;
-    }
     let (timeout_s, ends) = (args.skip_wait_for_delete_timeout, &pod["metadata"]["deletionTimestamp"]);
     if timeout_s > 0 && text::parse_time(ends).is_some_and(|ends| now.as_second() - ends.as_second() > timeout_s) {
         return Action::Stays;
     }
-    let is_over = pod_has_ended(str_at(pod, "/status/phase"));
-    let controller = list_at(pod, "/metadata/ownerReferences").iter().find(|owner| owner["controller"] == true);
-    if !is_over && controller.is_some_and(|owner| owner["kind"] == "DaemonSet") {
-        let refused = Action::Refused("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)");
-        return if args.ignore_daemonsets { Action::Ignored } else { refused };
-    }
-    let has_data = list_at(pod, "/spec/volumes").iter().any(|volume| !volume["emptyDir"].is_null());
-    if !is_over && has_data && !args.delete_emptydir_data {
-        return Action::Refused("cannot delete Pods with local storage (use --delete-emptydir-data to override)");
-    }
-    match (is_over || controller.is_some(), args.force) {
-        (true, _) => Action::Goes,
-        (false, true) => Action::Unreplaced,
-        (false, false) => Action::Refused("cannot delete Pods that declare no controller (use --force to override)"),
+
+    match Fate::of(pod) {
+        Fate::Mirror => Action::Stays,
+        Fate::Daemon if args.ignore_daemonsets => Action::Ignored,
+        Fate::Daemon => Action::Refused("cannot delete DaemonSet-managed Pods (use --ignore-daemonsets to ignore)"),
+        Fate::Goes(loss) if loss.loses_data && !args.delete_emptydir_data => {
+            Action::Refused("cannot delete Pods with local storage (use --delete-emptydir-data to override)")
+        }
+        Fate::Goes(loss) if !loss.is_unreplaced => Action::Goes,
+        Fate::Goes(_) if args.force => Action::Unreplaced,
+        Fate::Goes(_) => Action::Refused("cannot delete Pods that declare no controller (use --force to override)"),
     }
 }
 
@@ -129,10 +124,10 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
     let mut outcomes = Outcomes::new(args.trial, global.output());
     for (_, node) in nodes {
         let name = text::name(&node);
-        if let Some(warning) = left_behind(&client, name).await {
-            warn(&warning);
+        if let Some(warning) = drain::left_behind(&client, name).await {
+            warn(&format!("Warning: {warning}. To move them: phalanx volume move --from {name} --to NODE"));
         }
-        match one(&client, pods, name, &args).await {
+        match while_cordoned(&client, pods, name, &args).await {
             Ok(()) => println(&format!("node/{name} drained{}", args.trial.dry_run.remark()))?,
             Err(error) => outcomes.failed(error)?,
         }
@@ -140,19 +135,29 @@ pub async fn run(args: DrainArgs, global: &Global) -> Result<(), CliError> {
     outcomes.end()
 }
 
-/// Returns a warning if the node has local volumes. A user who may not read volumes can still drain.
-async fn left_behind(client: &ApiClient, node: &str) -> Option<String> {
-    let mut left = volumes::on_node(client, node).await.ok()?;
-    left.retain(|volume| volume.claim.is_some());
+/// Drains one node, unless it is uncordoned meanwhile.
+async fn while_cordoned(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) -> Result<(), CliError> {
+    let uncordoned = async {
+        loop {
+            tokio::time::sleep(CORDON_POLL).await;
+            if is_uncordoned(client, node).await {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        ended = one(client, pods, node, args) => ended,
+        // A dry run has not cordoned the node.
+        () = uncordoned, if args.trial.dry_run == DryRun::None => {
+            Err(CliError::new(format!("unable to drain node \"{node}\": {UNCORDONED}")))
+        }
+    }
+}
 
-    let names: Vec<String> = left.iter().map(LocalVolume::label).collect();
-    (!names.is_empty()).then(|| {
-        format!(
-            "Warning: these local volumes stay on {node}, and their pods will wait until it is uncordoned: {}. \
-             To move them: phalanx volume move --from {node} --to NODE",
-            some_of(&names)
-        )
-    })
+/// A node that cannot be read does not end the drain.
+async fn is_uncordoned(client: &ApiClient, node: &str) -> bool {
+    drain::is_cordoned(client, node).await.is_ok_and(|is_cordoned| !is_cordoned)
 }
 
 /// Drains one node: first of its pods, and then of its replicated volumes.
@@ -168,7 +173,14 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
         })??,
     };
 
-    if let Some(warning) = handover.wait(client, node, deadline).await? {
+    if !handover.is_needed() {
+        return Ok(());
+    }
+    let progress = Progress::start(format!("Handing over the volumes of {node}"));
+    let warning =
+        handover.wait(client, node, deadline, |awaited| progress.set(format!("Handing over {awaited}"))).await?;
+    drop(progress);
+    if let Some(warning) = warning {
         warn(&warning);
     }
     Ok(())
@@ -176,9 +188,7 @@ async fn one(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) 
 
 /// No pod is evicted unless all can be.
 async fn evict_all(client: &ApiClient, pods: &Resource, node: &str, args: &DrainArgs) -> Result<Handover, CliError> {
-    let on_node = format!("spec.nodeName={node}");
-    let parameters = query(&[("fieldSelector", &on_node), ("labelSelector", &args.pod_selector)]);
-    let list = client.get(&format!("{}{parameters}", pods.list_path(None))).await?;
+    let list = client.get(&drain::pods_path(node, &args.pod_selector)).await?;
     let now = Timestamp::now();
     let (mut going, mut refused) = (Vec::new(), Vec::<(&str, Vec<String>)>::new());
     let (mut ignored, mut unreplaced) = (Vec::new(), Vec::new());
@@ -230,57 +240,14 @@ async fn evict_all(client: &ApiClient, pods: &Resource, node: &str, args: &Drain
             Err(error) => left.push(error.to_string()),
         }
     }
+    left.dedup();
     if left.is_empty() {
         return Ok(handover);
     }
     Err(CliError::new(format!("unable to drain node \"{node}\": {}", left.join("; "))))
 }
 
-/// The outcome of an eviction request.
-#[derive(Debug, PartialEq, Eq)]
-enum Answer {
-    /// The pod is terminating.
-    Ends,
-    /// A disruption budget blocks the eviction for now.
-    Later,
-    /// The pod was replaced or modified concurrently, and must be read again.
-    Changed,
-    Failed,
-}
-
-fn answer_of(answer: &Result<Value, CliError>) -> Answer {
-    match answer {
-        Ok(_) | Err(CliError::Server { code: 404, .. }) => Answer::Ends,
-        Err(CliError::Server { code: 429, .. }) => Answer::Later,
-        Err(CliError::Server { code: 409, .. }) => Answer::Changed,
-        // A terminating namespace rejects evictions, but deletes its pods anyway.
-        Err(CliError::Server { code: 403, message, .. }) if message.contains("being terminated") => Answer::Ends,
-        Err(_) => Answer::Failed,
-    }
-}
-
-/// Returns whether `waiting` has the same controller as `pod` and can only start on its node, because of a local
-/// volume.
-fn is_tied(waiting: &Value, pod: &Value) -> bool {
-    let makers = meta::controller(waiting).zip(meta::controller(pod));
-    makers.is_some_and(|(one, other)| one["uid"] == other["uid"])
-        && list_at(waiting, "/spec/volumes").iter().any(|volume| !volume["persistentVolumeClaim"].is_null())
-        && phalanx_why::tied_to(waiting) == Some(str_at(pod, "/spec/nodeName"))
-}
-
-/// Returns a warning if the disruption budget that blocks a pod appears to do so permanently.
-async fn deadlock(client: &ApiClient, pods: &Resource, pod: &Value) -> Option<String> {
-    let pending = query(&[("fieldSelector", "status.phase=Pending")]);
-    let list = client.get(&format!("{}{pending}", pods.list_path(Some(text::namespace(pod))))).await.ok()?;
-    let tied = text::name(list_at(&list, "/items").iter().find(|waiting| is_tied(waiting, pod))?);
-    let node = str_at(pod, "/spec/nodeName");
-    Some(format!(
-        "Warning: {node} cannot be drained while {tied} has its volume there: {tied} cannot start elsewhere, \
-         so the disruption budget blocks the eviction; relax the budget, or add --disable-eviction"
-    ))
-}
-
-/// Evicts one pod. `has_warned` records that a [`deadlock`] warning was printed.
+/// Evicts one pod. `has_warned` records that a [deadlock](eviction::deadlock) warning was printed.
 async fn evict(
     client: &ApiClient,
     pods: &Resource,
@@ -290,49 +257,36 @@ async fn evict(
     has_warned: &AtomicBool,
 ) -> Result<(), CliError> {
     let (namespace, name) = (text::namespace(pod), text::name(pod));
-    let path = pods.path(namespace, name);
-    let mut options = json!({"preconditions": {"uid": pod["metadata"]["uid"]}});
-    if args.grace_period >= 0 {
-        options["gracePeriodSeconds"] = args.grace_period.into();
-    }
-    let eviction = json!({
-        "apiVersion": "policy/v1", "kind": "Eviction",
-        "metadata": {"name": name, "namespace": namespace}, "deleteOptions": options,
-    });
+    let removal = Removal { grace_period_s: u64::try_from(args.grace_period).ok(), deletes: args.disable_eviction };
     let (doing, done) = if args.disable_eviction { ("deleting", "deleted") } else { ("evicting", "evicted") };
     progress.suspend(|| println(&format!("{doing} pod {namespace}/{name}")))?;
     loop {
-        let answer = match args.disable_eviction {
-            true => client.delete(&path, &options).await,
-            false => client.post(&format!("{path}/eviction"), &eviction).await,
-        };
         let named = format!("pods/\"{name}\" -n \"{namespace}\"");
-        let why = match (answer_of(&answer), answer) {
-            (Answer::Ends, _) | (_, Ok(_)) => break,
-            (Answer::Failed, Err(error @ CliError::Server { .. })) => {
-                return Err(CliError::new(format!("error when evicting {named}: {error}")));
-            }
-            (Answer::Failed, Err(error)) => return Err(error),
-            (Answer::Changed, Err(error)) => {
-                let now = client.find(&path).await?;
-                if now.is_none_or(|now| now["metadata"]["uid"] != pod["metadata"]["uid"]) {
-                    break;
-                }
-                error
-            }
-            (Answer::Later, Err(error)) => {
+        let why = match eviction::request(client, pod, removal).await {
+            Ok(Outcome::Ends) => break,
+            Ok(Outcome::Changed(error)) => error,
+            Ok(Outcome::Blocked(error)) => {
                 if !has_warned.load(Ordering::Relaxed)
-                    && let Some(why) = deadlock(client, pods, pod).await
+                    && let Some(why) = eviction::deadlock(client, pod).await
                     && !has_warned.swap(true, Ordering::Relaxed)
                 {
-                    progress.suspend(|| warn(&why));
+                    progress.suspend(|| warn(&format!("Warning: {why}, or add --disable-eviction")));
                 }
                 error
             }
+            Err(error @ Error::Server { .. }) => {
+                return Err(CliError::new(format!("error when evicting {named}: {error}")));
+            }
+            Err(error) => return Err(error.into()),
         };
         let again_s = RETRY_AFTER.as_secs();
         progress.suspend(|| warn(&format!("error when evicting {named} (will retry after {again_s}s): {why}")));
         tokio::time::sleep(RETRY_AFTER).await;
+
+        // Uncordoning may be what has freed the budget.
+        if is_uncordoned(client, str_at(pod, "/spec/nodeName")).await {
+            return Err(CliError::new(UNCORDONED));
+        }
     }
     until(client, pods, namespace, name, str_at(pod, "/metadata/uid"), &Wanted::Delete).await?;
     progress.suspend(|| println(&format!("pod/{name} {done}")))
@@ -341,6 +295,8 @@ async fn evict(
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use phalanx_api::meta::MIRROR;
+    use serde_json::json;
 
     use super::*;
 
@@ -349,6 +305,25 @@ mod tests {
             crate::tests::Command::Drain(args) => args,
             other => panic!("{other:?}"),
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_drain_that_waits_for_a_budget_ends_when_its_node_is_uncordoned() {
+        use axum::http::{Method, StatusCode, Uri};
+
+        let client = ApiClient::in_memory(axum::Router::new().fallback(|method: Method, uri: Uri| {
+            let metadata = json!({"name": "web", "namespace": "a", "ownerReferences": [{"controller": true}]});
+            let (code, body) = match uri.path() {
+                _ if method == Method::POST => (StatusCode::TOO_MANY_REQUESTS, json!({"kind": "Status"})),
+                "/api/v1/pods" => {
+                    (StatusCode::OK, json!({"items": [{"metadata": metadata, "spec": {"nodeName": "n1"}}]}))
+                }
+                _ => (StatusCode::OK, json!({})),
+            };
+            std::future::ready((code, body.to_string()))
+        }));
+        let error = while_cordoned(&client, &Resource::default(), "n1", &args("phalanx drain n1")).await.unwrap_err();
+        assert_eq!(error.to_string(), "unable to drain node \"n1\": it was uncordoned");
     }
 
     #[test]
@@ -381,43 +356,5 @@ mod tests {
             let flags = args(&format!("phalanx drain n1 --skip-wait-for-delete-timeout {timeout_s}"));
             assert_eq!(action(&late, &flags, now), fated, "{timeout_s}");
         }
-    }
-
-    #[test]
-    fn a_pod_that_can_only_run_on_the_drained_node_is_detected() {
-        let pod = |maker: &str, volume: &str, message: &str| {
-            let maker = json!({"kind": "StatefulSet", "uid": maker, "controller": true});
-            let scheduled = json!({"type": "PodScheduled", "status": "False", "message": message});
-            json!({"metadata": {"ownerReferences": [maker]}, "spec": {"volumes": [{"name": "v", volume: {}}]},
-                "status": {"conditions": [scheduled]}})
-        };
-        let left = json!({"metadata": pod("db", "", "")["metadata"], "spec": {"nodeName": "n2"}});
-        let tied_to = |node: &str| {
-            format!("0/3 nodes are available: 3 Too many pods. It is tied to {node}: node(s) were unschedulable.")
-        };
-        let (claim, tied, elsewhere) = ("persistentVolumeClaim", tied_to("n2"), tied_to("n20"));
-        assert!(is_tied(&pod("db", claim, &tied), &left));
-        for (maker, volume, message) in [
-            ("web", claim, tied.as_str()),
-            ("db", "emptyDir", tied.as_str()),
-            ("db", claim, "0/3 nodes are available: 3 Insufficient cpu."),
-            ("db", claim, elsewhere.as_str()),
-        ] {
-            assert!(!is_tied(&pod(maker, volume, message), &left), "{maker} {volume} {message}");
-        }
-    }
-
-    #[test]
-    fn only_a_deleted_or_terminating_pod_counts_as_evicted() {
-        let refused = |code: u16, message: &str| {
-            answer_of(&Err(CliError::Server { code, reason: String::new(), message: message.to_owned() }))
-        };
-        assert_eq!(answer_of(&Ok(json!({}))), Answer::Ends);
-        assert_eq!(refused(404, "not found"), Answer::Ends);
-        assert_eq!(refused(429, "Cannot evict pod as it would violate the pod's disruption budget."), Answer::Later);
-        assert_eq!(refused(409, "the object has been modified"), Answer::Changed);
-        assert_eq!(refused(403, "... because it is being terminated"), Answer::Ends);
-        assert_eq!(refused(403, "may not"), Answer::Failed);
-        assert_eq!(refused(500, "This pod has more than one PodDisruptionBudget"), Answer::Failed);
     }
 }

@@ -11,6 +11,7 @@ use phalanx_api::yaml;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH, STRATEGIC_PATCH};
 use phalanx_cli_base::error::{complain, print, println, warn};
 use phalanx_cli_base::{CliError, Global, text};
+use phalanx_operations::edit::{editable, parse};
 use serde_json::Value;
 
 use crate::discovery::{Resource, Resources, select};
@@ -146,12 +147,6 @@ fn without_remarks(text: &str) -> String {
     text.lines().filter(|line| !line.starts_with('#')).map(|line| format!("{line}\n")).collect()
 }
 
-/// Formats an object as YAML, or as JSON if the YAML would not parse back to the same object.
-fn editable(object: &Value) -> Result<String, CliError> {
-    let shown = text::yaml(object)?;
-    if yaml::value(&shown).is_ok_and(|back| back == *object) { Ok(shown) } else { text::json(object) }
-}
-
 /// Parses the edited text. Returns `None` if it is unchanged or empty.
 fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, CliError> {
     // Carriage returns in values are shown escaped, so these come from the editor.
@@ -160,12 +155,7 @@ fn changed(object: &Value, before: &str, after: &str) -> Result<Option<Value>, C
     if before == after || !has_text {
         return Ok(None);
     }
-    let wanted = yaml::value(after).map_err(CliError::new)?;
-    for pointer in ["/apiVersion", "/kind", "/metadata/name", "/metadata/namespace"] {
-        if wanted.pointer(pointer) != object.pointer(pointer) {
-            return Err(CliError::new(format!("{} cannot be edited", pointer[1..].replace('/', "."))));
-        }
-    }
+    let wanted = parse(object, after)?;
     Ok((wanted != *object).then_some(wanted))
 }
 

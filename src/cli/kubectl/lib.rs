@@ -44,7 +44,6 @@ pub mod proxy;
 pub mod prune;
 mod raw;
 pub mod reconcile;
-pub mod refusal;
 pub mod replace;
 pub mod rollback;
 pub mod rollout;
@@ -60,3 +59,5 @@ pub mod top;
 pub mod version;
 pub mod wait;
 pub mod why;
+
+use phalanx_operations::refusal;

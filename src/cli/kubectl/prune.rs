@@ -161,7 +161,7 @@ async fn not_applied(
 /// Returns the kinds to prune: those given as GROUP/VERSION/KIND, or the defaults.
 fn allowed(resources: &Resources, named: &[String]) -> Result<Vec<Resource>, CliError> {
     if named.is_empty() {
-        return KINDS.iter().map(|kind| resources.resolve(kind).cloned()).collect();
+        return KINDS.iter().map(|kind| Ok(resources.resolve(kind)?.clone())).collect();
     }
     let one = |name: &String| {
         let (api_version, kind) = name.rsplit_once('/').unwrap_or_default();

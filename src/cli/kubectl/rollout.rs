@@ -1,9 +1,6 @@
 //! `phalanx rollout`: manages the rollouts of Deployments, DaemonSets and StatefulSets, with kubectl's messages.
 
-pub(crate) mod pods;
 mod revisions;
-pub(crate) mod rolled_back;
-pub(crate) mod status;
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -15,8 +12,11 @@ use phalanx_cli_base::error::{print, println, remark};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
-pub use revisions::REVISION;
-use revisions::{history, paused, undo};
+pub use phalanx_operations::rollout::REVISION;
+use phalanx_operations::rollout::revisions::paused;
+use phalanx_operations::rollout::{KINDS, MANAGER, restart_patch};
+pub(crate) use phalanx_operations::rollout::{pods, rolled_back, status};
+use revisions::{history, undo};
 use serde_json::{Value, json};
 use status::status_of;
 
@@ -24,11 +24,6 @@ use crate::discovery::{Resource, Resources, select_each, with_type};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
 
-/// The field manager, after the prefix `phalanx-`.
-const MANAGER: &str = "rollout";
-const RESTARTED_AT: &str = "kubectl.kubernetes.io/restartedAt";
-/// The kinds that have rollouts.
-const KINDS: [&str; 3] = ["Deployment", "DaemonSet", "StatefulSet"];
 /// How often `status` looks for crashed pods.
 const TROUBLE_POLL: Duration = Duration::from_millis(500);
 
@@ -227,15 +222,9 @@ async fn one(
             let verb = undo(client, &path, object, *to_revision, *trial).await?;
             done(&format!("{verb}{}", trial.dry_run.remark()))
         }
-        RolloutCommand::Restart { .. } if paused(object) => {
-            return Err(CliError::new(done("is paused; resume it first (phalanx rollout resume)")));
-        }
         RolloutCommand::Restart { trial, .. } => {
+            let patch = restart_patch(resource, object, Timestamp::now())?;
             crate::compose::warn_of_replaced_images(client, object).await;
-
-            // The annotation has a resolution of one second, so two restarts within a second count as one.
-            let now = Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string();
-            let patch = json!({"spec": {"template": {"metadata": {"annotations": {RESTARTED_AT: now}}}}});
             patched(trial, STRATEGIC_PATCH, patch, "restarted").await?
         }
         RolloutCommand::Pause { .. } | RolloutCommand::Resume { .. } if resource.kind != "Deployment" => {
@@ -312,7 +301,7 @@ async fn follow(
 
 async fn check_rollback(client: &ApiClient, before: &Value, now: &Value) -> Result<(), CliError> {
     match rolled_back::between(client, before, now).await {
-        Some(why) => Err(CliError::new(format!("{} was rolled back: {why}", phalanx_why::named(now)))),
+        Some(why) => Err(CliError::new(rolled_back::message(now, &why))),
         None => Ok(()),
     }
 }

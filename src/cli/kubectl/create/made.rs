@@ -392,18 +392,7 @@ async fn job_of(client: &ApiClient, resources: &Resources, name: &str, from: &st
         _ => return Err(CliError::new(format!("--from {from}: expected cronjob/NAME"))),
     };
     let cron_job = client.get(&resources.resolve("cronjobs")?.path(&client.namespace, cron_name)).await?;
-    let template = &cron_job["spec"]["jobTemplate"];
-    let mut job = with_spec(plain("batch/v1", "Job", name), template["spec"].clone());
-    if template["metadata"]["labels"].is_object() {
-        job["metadata"]["labels"] = template["metadata"]["labels"].clone();
-    }
-    let annotations = template["metadata"]["annotations"].clone();
-    job["metadata"]["annotations"] = if annotations.is_object() { annotations } else { json!({}) };
-    job["metadata"]["annotations"]["cronjob.kubernetes.io/instantiate"] = "manual".into();
-    job["metadata"]["ownerReferences"] = json!([{
-        "apiVersion": "batch/v1", "kind": "CronJob", "name": cron_name, "uid": cron_job["metadata"]["uid"], "controller": true,
-    }]);
-    Ok(job)
+    Ok(phalanx_operations::job::of_cron_job(&cron_job, name))
 }
 
 fn deployment(

@@ -14,6 +14,7 @@ use phalanx_cli_base::client::{ACCEPT_TABLE, JSON, KnownContext};
 use phalanx_cli_base::text::{counted, list_at, query, str_at};
 use phalanx_cli_base::{CliError, Global};
 use phalanx_cli_kubectl::proxy::forward::Forwarder;
+use phalanx_operations::Routes;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
@@ -35,6 +36,7 @@ pub struct Clusters(Vec<Arc<Cluster>>);
 /// One cluster with one user.
 pub struct Cluster {
     pub machines: Machines,
+    pub operations: Routes,
     pub server: String,
     pub namespace: String,
     /// `None` if flags select the cluster.
@@ -142,7 +144,16 @@ impl Cluster {
     ) -> Arc<Self> {
         let health = Mutex::new(Health { last: json!({"state": "Connecting"}), due: Some(Instant::now()) });
         let machines = Machines::near(&flags, &server);
-        Arc::new(Self { machines, server, namespace, context, flags, connection: now.into(), health })
+        Arc::new(Self {
+            machines,
+            operations: Routes::default(),
+            server,
+            namespace,
+            context,
+            flags,
+            connection: now.into(),
+            health,
+        })
     }
 
     /// Returns the connection, and opens it if necessary.

@@ -5,6 +5,7 @@
 //!                          ├─ /console/session     exchanges the one-time key for a token (pass)
 //!                          ├─ /console/contexts, /console/health   the clusters of the kubeconfig (clusters)
 //!                          ├─ /console/machines/, /console/pods/   local nodes and fault injection (machines)
+//!                          ├─ /phalanx/v1/operations/   apply, rollouts and drains, run here for any cluster
 //!                          └─ everything else      the cluster's API (proxy::forward)
 //! ```
 //! It listens only on loopback. Everything except the pages requires the token, which only the browser that received
@@ -227,6 +228,9 @@ async fn serve_cluster(cluster: &Cluster, request: Request) -> Result<Response, 
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let Some(own) = path.strip_prefix(phalanx_console::PATH) else {
         let forwarder = cluster.forwarder().await.map_err(|e| Status::service_unavailable(e.to_string(), 1))?;
+        if path.starts_with(phalanx_operations::PATH) {
+            return cluster.operations.answer(&forwarder.now().await.client.collecting(), request).await;
+        }
         return Ok(forwarder.carry(request).await);
     };
     let parts: Vec<String> = own.split('/').map(percent::decode).collect();

@@ -1,6 +1,6 @@
 //! Computes the status of a rollout, with kubectl's messages (k8s.io/kubectl/pkg/polymorphichelpers, `StatusViewer`).
 
-use phalanx_cli_base::text::{self, int_at, str_at};
+use crate::text::{self, int_at, str_at};
 use serde_json::Value;
 
 /// The status message and whether the rollout is complete, or an error if it cannot complete.
@@ -45,12 +45,12 @@ fn deployment_status(deployment: &Value) -> RolloutProgress {
 }
 
 /// The condition of this type, if it has this status.
-pub(crate) fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
+pub fn condition<'a>(object: &'a Value, kind: &str, status: &str) -> Option<&'a Value> {
     text::list_at(object, "/status/conditions").iter().find(|it| it["type"] == kind && it["status"] == status)
 }
 
 /// Whether the status describes an earlier spec.
-pub(crate) fn is_unseen(workload: &Value) -> bool {
+pub fn is_unseen(workload: &Value) -> bool {
     int_at(workload, "/metadata/generation") > int_at(workload, "/status/observedGeneration")
 }
 

@@ -10,24 +10,31 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
 use phalanx_api::kinds::pod_has_ended;
 use phalanx_api::replication::Record;
 use phalanx_api::{meta, typed_of};
-use phalanx_cli_base::CliError;
-use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{self, harmless, list_at, query, str_at};
-use phalanx_cli_base::volumes::{LocalVolume, VOLUMES_PATH, some_of};
 use phalanx_pods::replication::{Obstacle, refuge};
 use phalanx_why::copies::{self, Copies};
 use serde_json::Value;
 use tokio::time::{Instant, sleep};
+
+use crate::text::{self, harmless, list_at, query, str_at};
+use crate::volumes::{LocalVolume, VOLUMES_PATH, some_of};
+use crate::{Api, Error};
 
 const NODES_PATH: &str = "/api/v1/nodes";
 const POLL: Duration = Duration::from_millis(500);
 
 /// The handover of the volumes whose primary is on one node.
 #[derive(Debug, Default)]
-pub(super) struct Handover {
+pub struct Handover {
     /// The volumes of the evicted pods, which are down until those have moved. `None` if nothing can be handed over.
     required: Option<BTreeSet<String>>,
+}
+
+/// How far a handover is.
+pub enum Stage {
+    /// Names the volumes that have yet to move.
+    Awaits(String),
+    /// Holds a warning about the volumes that cannot move, and that no evicted pod needs.
+    Done(Option<String>),
 }
 
 /// The volumes whose primary is still on the node.
@@ -39,10 +46,10 @@ struct Left {
 
 impl Handover {
     /// Fails if one of the pods to be evicted could not follow its replicated volumes.
-    pub(super) async fn plan(client: &ApiClient, node: &str, going: &[&Value]) -> Result<Self, CliError> {
-        let volumes = match client.get(VOLUMES_PATH).await {
+    pub async fn plan(api: &dyn Api, node: &str, going: &[&Value]) -> Result<Self, Error> {
+        let volumes = match api.get(VOLUMES_PATH).await {
             // A user who may not read volumes can still drain.
-            Err(CliError::Server { code: 403, .. }) => return Ok(Self::default()),
+            Err(Error::Server { code: 403, .. }) => return Ok(Self::default()),
             volumes => volumes?,
         };
         let volumes = list_at(&volumes, "/items");
@@ -50,7 +57,7 @@ impl Handover {
             return Ok(Self::default());
         }
 
-        let nodes: Vec<Node> = typed_of(&client.get(NODES_PATH).await?["items"])?;
+        let nodes: Vec<Node> = typed_of(&api.get(NODES_PATH).await?["items"])?;
         let nodes: Vec<Arc<Node>> = nodes.into_iter().map(Arc::new).collect();
         let mut required = BTreeSet::new();
         let mut refusals = Vec::new();
@@ -63,45 +70,77 @@ impl Handover {
         if refusals.is_empty() {
             return Ok(Self { required: Some(required) });
         }
-        Err(CliError::new(format!("unable to drain node \"{node}\": {}", harmless(&refusals.join(". ")))))
+        let message = format!("unable to drain node \"{node}\": {}", harmless(&refusals.join(". ")));
+        Err(Error::Conflict(Error::new(message).to_string()))
     }
 
-    /// Waits until the volumes have left the node. Returns a warning about those that cannot, and that no evicted pod needs.
-    pub(super) async fn wait(
+    /// For a caller that no longer knows the evicted pods: a volume is required if a pod that is not on the node uses it.
+    pub async fn resume(api: &dyn Api, node: &str) -> Result<Self, Error> {
+        let volumes = match api.get(VOLUMES_PATH).await {
+            Err(Error::Server { code: 403, .. }) => return Ok(Self::default()),
+            volumes => volumes?,
+        };
+        let volumes: Vec<&Value> = primaries(list_at(&volumes, "/items"), node).map(|(volume, _)| volume).collect();
+        if volumes.is_empty() {
+            return Ok(Self::default());
+        }
+
+        // Such a pod cannot be scheduled before the handover.
+        let pods = api.get(&format!("/api/v1/pods{}", query(&[("fieldSelector", "status.phase=Pending")]))).await?;
+        let is_awaited = |volume: &&Value| {
+            list_at(&pods, "/items").iter().any(|pod| str_at(pod, "/spec/nodeName") != node && uses(pod, volume))
+        };
+        let required = volumes.into_iter().filter(is_awaited).map(|volume| text::name(volume).to_owned());
+        Ok(Self { required: Some(required.collect()) })
+    }
+
+    /// Whether the node has anything to hand over.
+    pub fn is_needed(&self) -> bool {
+        self.required.is_some()
+    }
+
+    /// Reads which volumes are still on the node.
+    pub async fn stage(&self, api: &dyn Api, node: &str) -> Result<Stage, Error> {
+        let Some(required) = &self.required else { return Ok(Stage::Done(None)) };
+        let volumes = api.get(VOLUMES_PATH).await?;
+        let nodes = api.get(NODES_PATH).await?;
+        let pods = api.get(&super::pods_path(node, "")).await?;
+        let [volumes, nodes, pods] = [&volumes, &nodes, &pods].map(|list| list_at(list, "/items"));
+        let Left { awaited, staying } = Left::of(node, required, volumes, nodes, pods);
+
+        if !awaited.is_empty() {
+            return Ok(Stage::Awaits(some_of(&awaited)));
+        }
+        Ok(Stage::Done((!staying.is_empty()).then(|| {
+            format!(
+                "Warning: these replicated volumes stay on {node}, because a pod there uses them, or their \
+                 standby is cordoned or has no usable copy: {}",
+                some_of(&staying)
+            )
+        })))
+    }
+
+    /// Waits until the volumes have left the node, and returns the warning of [`Stage::Done`]. `report` receives the
+    /// names of the awaited ones.
+    pub async fn wait(
         &self,
-        client: &ApiClient,
+        api: &dyn Api,
         node: &str,
         deadline: Option<Instant>,
-    ) -> Result<Option<String>, CliError> {
-        let Some(required) = &self.required else { return Ok(None) };
-        let progress = Progress::start(format!("Handing over the volumes of {node}"));
-        let pods_path = format!("/api/v1/pods{}", query(&[("fieldSelector", &format!("spec.nodeName={node}"))]));
-
+        report: impl Fn(&str),
+    ) -> Result<Option<String>, Error> {
         loop {
-            let volumes = client.get(VOLUMES_PATH).await?;
-            let nodes = client.get(NODES_PATH).await?;
-            let pods = client.get(&pods_path).await?;
-            let [volumes, nodes, pods] = [&volumes, &nodes, &pods].map(|list| list_at(list, "/items"));
-            let Left { awaited, staying } = Left::of(node, required, volumes, nodes, pods);
-
-            if awaited.is_empty() {
-                return Ok((!staying.is_empty()).then(|| {
-                    format!(
-                        "Warning: these replicated volumes stay on {node}, because a pod there uses them, or their \
-                         standby is cordoned or has no usable copy: {}",
-                        some_of(&staying)
-                    )
-                }));
-            }
-
-            let awaited = some_of(&awaited);
+            let awaited = match self.stage(api, node).await? {
+                Stage::Awaits(awaited) => awaited,
+                Stage::Done(warning) => return Ok(warning),
+            };
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-                return Err(CliError::new(format!(
+                return Err(Error::new(format!(
                     "unable to drain node \"{node}\": these replicated volumes were not handed over in time: {awaited}; \
                      `phalanx why pvc/NAME` shows their state, and `phalanx uncordon {node}` lets their pods return"
                 )));
             }
-            progress.set(format!("Handing over {awaited}"));
+            report(&awaited);
             sleep(POLL).await;
         }
     }
@@ -126,7 +165,7 @@ impl Left {
 }
 
 /// Why a pod cannot leave with the volumes that it uses, and what to do.
-fn refusal(pod: &Value, used: &[&Value], node: &str, nodes: &[Arc<Node>]) -> Result<Option<String>, CliError> {
+fn refusal(pod: &Value, used: &[&Value], node: &str, nodes: &[Arc<Node>]) -> Result<Option<String>, Error> {
     let replicated = used.iter().filter(|volume| Record::of_object(volume).is_some());
     let claims: Vec<&str> = replicated.map(|volume| str_at(volume, "/spec/claimRef/name")).collect();
     if claims.is_empty() {
@@ -168,12 +207,12 @@ fn uses(pod: &Value, volume: &Value) -> bool {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use axum::http::Uri;
     use phalanx_api::replication::{PROVISIONER, RECORD};
     use phalanx_pods::volumes::PROVISIONED_BY;
     use serde_json::json;
 
     use super::*;
+    use crate::tests::Fake;
 
     fn volume(state: &str, primary: &str, standby: &str) -> Value {
         let record = json!({
@@ -197,18 +236,18 @@ mod tests {
     }
 
     /// A server without pods. It answers each request for volumes with the next version, or the last.
-    fn server(versions: Vec<Value>) -> ApiClient {
+    fn server(versions: Vec<Value>) -> Fake {
         let asked = Arc::new(AtomicU32::new(0));
-        ApiClient::in_memory(axum::Router::new().fallback(move |uri: Uri| {
-            let items = match uri.path() {
+        Fake::new(move |request| {
+            let items = match request.path {
                 VOLUMES_PATH => {
                     json!([versions.get(asked.fetch_add(1, Ordering::Relaxed) as usize).or(versions.last())])
                 }
                 NODES_PATH => json!(nodes()),
                 _ => json!([]),
             };
-            std::future::ready(json!({"items": items}).to_string())
-        }))
+            Ok(json!({"items": items}))
+        })
     }
 
     #[tokio::test]
@@ -217,13 +256,13 @@ mod tests {
             (volume("Alone", "n1", "n2"), "the claim data has no current copy on n2; wait for"),
             (volume("Paired", "n1", "n3"), "uncordon n3"),
         ] {
-            let client = server(vec![volume]);
-            let error = Handover::plan(&client, "n1", &[&pod()]).await.unwrap_err().to_string();
+            let api = server(vec![volume]);
+            let error = Handover::plan(&api, "n1", &[&pod()]).await.unwrap_err().to_string();
             assert!(error.contains("shop/db-0 cannot leave with its replicated data (data)"), "{error}");
             assert!(error.contains(why), "{error}");
 
-            let without_pod = Handover::plan(&client, "n1", &[]).await.unwrap();
-            assert!(without_pod.wait(&client, "n1", None).await.unwrap().unwrap().ends_with(": shop/data"));
+            let without_pod = Handover::plan(&api, "n1", &[]).await.unwrap();
+            assert!(without_pod.wait(&api, "n1", None, |_| {}).await.unwrap().unwrap().ends_with(": shop/data"));
         }
     }
 
@@ -236,14 +275,31 @@ mod tests {
         for (after, has_pod, is_drained) in
             [(&moved, true, true), (&moved, false, true), (&before, false, false), (&unpaired, true, false)]
         {
-            let client = server(vec![before.clone(), before.clone(), after.clone()]);
+            let api = server(vec![before.clone(), before.clone(), after.clone()]);
             let pod = pod();
-            let handover = Handover::plan(&client, "n1", has_pod.then_some(&pod).as_slice()).await.unwrap();
+            let handover = Handover::plan(&api, "n1", has_pod.then_some(&pod).as_slice()).await.unwrap();
 
-            match handover.wait(&client, "n1", Some(Instant::now() + POLL * 10)).await {
+            match handover.wait(&api, "n1", Some(Instant::now() + POLL * 10), |_| {}).await {
                 Ok(warning) => assert!(is_drained && warning.is_none(), "{after}"),
                 Err(error) => assert!(!is_drained && error.to_string().contains("in time: shop/data"), "{error}"),
             }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_resumed_handover_awaits_a_volume_only_if_a_pod_waits_for_it() {
+        for waiting in [vec![pod()], Vec::new()] {
+            let is_awaited = !waiting.is_empty();
+            let api = Fake::new(move |request| {
+                Ok(json!({"items": match request.path {
+                    VOLUMES_PATH => json!([volume("Alone", "n1", "n2")]),
+                    NODES_PATH => json!(nodes()),
+                    path if path.contains("Pending") => json!(waiting),
+                    _ => json!([]),
+                }}))
+            });
+            let stage = Handover::resume(&api, "n1").await.unwrap().stage(&api, "n1").await.unwrap();
+            assert_eq!(matches!(stage, Stage::Awaits(_)), is_awaited);
         }
     }
 

@@ -1,11 +1,9 @@
 //! Finds the pods of a workload's newest revision, and names what keeps their containers from running.
 
+use crate::text::{int_at, list_at, query, str_at};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 use phalanx_api::meta;
-use phalanx_cli_base::CliError;
-use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::text::{int_at, list_at, query, str_at};
 use phalanx_pods::exits::{Cause, Exit};
 use phalanx_why::text::{one_line, selector_text};
 use serde::Deserialize;
@@ -13,10 +11,11 @@ use serde_json::Value;
 
 use super::REVISION;
 use super::status::is_unseen;
+use crate::{Api, Error};
 
 /// The pods of a workload.
 #[derive(Default)]
-pub(crate) struct Pods {
+pub struct Pods {
     /// Those of the newest revision that are not being deleted.
     pub new: Vec<Value>,
     /// Whether a pod is being deleted. It may still hold a port or resources that its successor needs.
@@ -25,7 +24,7 @@ pub(crate) struct Pods {
 
 impl Pods {
     /// Reads the pods of a Deployment, StatefulSet, DaemonSet or Job. A pod stands for itself.
-    pub async fn of(client: &ApiClient, workload: &Value) -> Result<Self, CliError> {
+    pub async fn of(api: &dyn Api, workload: &Value) -> Result<Self, Error> {
         let kind = meta::kind(workload);
         if kind == "Pod" {
             return Ok(Self { new: vec![workload.clone()], is_one_terminating: false });
@@ -37,10 +36,10 @@ impl Pods {
         let namespace = meta::namespace(workload);
         let labels = query(&[("labelSelector", &selector_text(&workload["spec"]["selector"]).unwrap_or_default())]);
         let sets = match kind {
-            "Deployment" => client.get(&format!("/apis/apps/v1/namespaces/{namespace}/replicasets{labels}")).await?,
+            "Deployment" => api.get(&format!("/apis/apps/v1/namespaces/{namespace}/replicasets{labels}")).await?,
             _ => Value::Null,
         };
-        let pods = client.get(&format!("/api/v1/namespaces/{namespace}/pods{labels}")).await?;
+        let pods = api.get(&format!("/api/v1/namespaces/{namespace}/pods{labels}")).await?;
 
         let pods = list_at(&pods, "/items");
         let new = pods.iter().filter(|pod| is_new(pod, workload, list_at(&sets, "/items")));
@@ -59,7 +58,7 @@ impl Pods {
 }
 
 /// A container that should be running and is not.
-pub(crate) struct Trouble<'a> {
+pub struct Trouble<'a> {
     pub pod: &'a Value,
     /// Why it cannot start, such as `ErrImagePull`. `None` if it ran and exited.
     pub start_error: Option<&'a str>,
@@ -90,12 +89,12 @@ impl<'a> Trouble<'a> {
 }
 
 /// Parses a pod for [`Exit`]. One that is malformed has no exits.
-pub(crate) fn typed(pod: &Value) -> Pod {
+pub fn typed(pod: &Value) -> Pod {
     Pod::deserialize(pod).unwrap_or_default()
 }
 
 /// When the last container of a pod completed, if all have.
-pub(crate) fn completed_at(pod: &Value) -> Option<Timestamp> {
+pub fn completed_at(pod: &Value) -> Option<Timestamp> {
     let parsed = typed(pod);
     let exits: Vec<Exit> = Exit::all_of(&parsed).collect();
     let have_stopped = containers(pod).all(|status| status["state"]["terminated"].is_object());
@@ -105,12 +104,12 @@ pub(crate) fn completed_at(pod: &Value) -> Option<Timestamp> {
 }
 
 /// The statuses of a pod's containers, those of its init containers first.
-pub(crate) fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
+pub fn containers(pod: &Value) -> impl Iterator<Item = &Value> {
     list_at(pod, "/status/initContainerStatuses").iter().chain(list_at(pod, "/status/containerStatuses"))
 }
 
 /// The highest restart count of a pod's containers.
-pub(crate) fn restarts(pod: &Value) -> i64 {
+pub fn restarts(pod: &Value) -> i64 {
     containers(pod).map(|status| int_at(status, "/restartCount")).max().unwrap_or(0)
 }
 
