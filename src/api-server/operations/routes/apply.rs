@@ -167,7 +167,20 @@ impl Pass<'_> {
             self.resources = Resources::discover(self.api).await?;
         }
         let intent = self.intent(document, &self.resources)?;
+
+        // Without a diff, as after an error in the preview, it may only add an object or continue with one of this text.
+        let absent = seen::of(&intent.resource, None);
+        let mut seen = seen;
+        if seen.is_none() && !self.earlier.objects.contains(&identity(&intent)) {
+            if is_segment(&intent.name) && self.api.find(&intent.path()).await.is_ok_and(|live| live.is_some()) {
+                // Its error says more than a conflict would.
+                self.write(&intent, &document.place, Mode::ServerDryRun, None).await?;
+            }
+            seen = Some(&absent);
+        }
+
         let written = self.write(&intent, &document.place, Mode::Real, seen).await?;
+        self.earlier.objects.insert(identity(&intent));
         Ok(Done::new(intent, written.action, None))
     }
 

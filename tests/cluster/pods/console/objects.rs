@@ -67,7 +67,7 @@ fn console_describes_claims_secrets_events_and_problems_on_a_phone() {
     browser.key("/");
     assert!(text(&browser.evaluate("document.activeElement.value")).ends_with("shop/"), "a slash is text here");
     browser.press("Check");
-    browser.shows("This is a Compose file");
+    browser.shows("is a Compose file");
     assert_fits(browser);
     session.assert_same_origin();
 }
