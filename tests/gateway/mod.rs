@@ -11,6 +11,7 @@ mod kubectl;
 mod long_running;
 mod networks;
 mod nodes;
+mod operations;
 mod proxies;
 mod roles;
 mod verbs;

@@ -1,5 +1,7 @@
 //! An [`Api`] that a function answers.
 
+mod routes;
+
 use async_trait::async_trait;
 use parking_lot::Mutex;
 use serde_json::Value;

@@ -24,7 +24,7 @@ use phalanx_cli_base::error::{remark, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_compose::{Need, live};
+use phalanx_compose::Need;
 use phalanx_operations::Error;
 use phalanx_operations::apply::{self, FIELD_MANAGER, Failure, Mode, Options, check_name, explain};
 pub(crate) use phalanx_operations::apply::{SERVERS_METADATA, noted};

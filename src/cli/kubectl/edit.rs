@@ -7,7 +7,6 @@ use std::path::Path;
 
 use clap::Args;
 use phalanx_api::patch::three_way;
-use phalanx_api::yaml;
 use phalanx_cli_base::client::{ApiClient, MERGE_PATCH, STRATEGIC_PATCH};
 use phalanx_cli_base::error::{complain, print, println, warn};
 use phalanx_cli_base::{CliError, Global, text};
