@@ -46,6 +46,7 @@ const SPAWNS: &[(&str, usize, &str)] = &[
         10,
         "per connection or request; the audit writer, which is monitored; the loops of a gateway without a node",
     ),
+    ("src/api-server/operations/", 1, "per apply, which ends at its deadline even if its client has left"),
     ("src/containers/image/mock.rs", 1, "a registry for tests"),
     ("src/nodes/local/", 1, "per connection"),
     ("src/traffic/ingress/", 6, "per connection, tunnel or pool"),

@@ -83,7 +83,7 @@ async fn no_operation_exceeds_the_permissions_of_its_caller() {
         ("restart", json!({"path": WEB, "generation": generation}), false),
         ("run", json!({"path": format!("{CRON_JOBS}/tick")}), false),
         ("drain-plan", json!({"node": "n1"}), true),
-        ("drain", json!({"node": "n1", "confirmed": [pod], "begins": true}), false),
+        ("drain", json!({"node": "n1", "confirmed": [pod]}), false),
     ];
     let before = objects(&mut admin).await;
 

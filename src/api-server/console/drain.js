@@ -35,18 +35,19 @@ async function run(node, confirmed) {
   draining.add(node);
 
   try {
-    for (let begins = true; ; begins = false) {
+    for (let round = {}; ;) {
       cancel.signal.throwIfAborted();
-      const { state, left, message } = await operate('drain', { node, confirmed, begins }, cancel.signal).catch((error) => {
+      round = await operate('drain', { node, confirmed, left: round.left }, cancel.signal).catch((error) => {
         // The first round is not repeated, because it would undo an uncordon.
-        if (begins || cancel.signal.aborted || !isPassing(error)) throw error;
-        return { state: 'draining', left: '?', message: `Retrying: ${error.message}` };
+        if (!round.left || cancel.signal.aborted || !isPassing(error)) throw error;
+        return { ...round, message: `Retrying: ${error.message}` };
       });
+      const { state, left, message } = round;
       if (state !== 'draining') {
-        notify(state === 'drained' ? `${node} is drained.` : `${node} was uncordoned, so its drain has ended.`);
+        notify(message, message.includes('Warning'));
         return;
       }
-      text(progress, `Draining ${node}. Pods left: ${left}. ${message}`);
+      text(progress, `Draining ${node}. Pods left: ${left.length}. ${message}`);
       await pause(ROUND_MS, cancel.signal);
     }
   } catch (error) {

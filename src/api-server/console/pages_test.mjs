@@ -706,7 +706,7 @@ const tests = {
   async 'a drain names the data that it loses, goes on across pages, and ends when it is cancelled or uncordoned'() {
     for (const end of ['cancelled', 'was uncordoned', 'is drained']) {
       let state = 'draining';
-      operations.drain = () => ({ state, left: 2, message: 'A budget is in the way.' });
+      operations.drain = () => ({ state, left: ['c', 'w'], message: state === 'draining' ? 'A budget is in the way.' : `n1 ${end}.` });
       go('#/object/core/nodes/-/n1');
       await until('a way to do that', () => button('Drain'), () => page.textContent);
       button('Drain').click();
@@ -719,7 +719,7 @@ const tests = {
       else state = end.split(' ')[1];
       await until(end, () => notice.textContent.includes(end) && drains.textContent === '', () => notice.textContent);
     }
-    assert.equal(operated.filter(([, { begins }]) => begins).length, 3);
+    assert.equal(operated.filter(([name, { left }]) => name === 'drain' && !left).length, 3);
   },
 
   async 'an edit is previewed, survives a change of the object, and is saved against the version that was opened'() {

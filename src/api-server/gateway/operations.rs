@@ -28,7 +28,7 @@ async fn serve(gate: Arc<Gate>, peer: Peer, request: Request) -> Result<Response
     origin::check(&head)?;
 
     let caller = Caller { own: Own::new(Arc::clone(&gate), peer, &head.headers), warnings: Mutex::default() };
-    gate.operations.answer(&caller, Request::from_parts(head, body)).await
+    gate.operations.answer(Box::new(caller), Request::from_parts(head, body)).await
 }
 
 struct Caller {

@@ -2,12 +2,20 @@
 //!
 //! Discovery is not cached: it takes two requests per operation and is never stale.
 
+use std::time::Duration;
+
 use kube::core::discovery::v2::{ACCEPT_AGGREGATED_DISCOVERY_V2, APIGroupDiscoveryList};
 use phalanx_api::kinds::{group_version, in_group, parse_group_version};
 use phalanx_sys::percent;
 use serde_json::Value;
+use tokio::time::{Instant, sleep};
 
+use crate::manifest::Intent;
 use crate::{Api, Error, Request, text};
+
+/// A new kind is served only after a controller has accepted its definition.
+const SERVED_WITHIN: Duration = Duration::from_secs(5);
+const SERVED_POLL: Duration = Duration::from_millis(100);
 
 /// One served resource.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -117,6 +125,30 @@ impl Resources {
         let mut resources = Self::parse(core)?;
         resources.0.extend(Self::parse(groups)?.0);
         Ok(resources)
+    }
+
+    /// Looks again if an object's kind is unknown. If one of the `applied` objects defines it, waits until it is served.
+    pub async fn look_for(&mut self, api: &dyn Api, object: &Value, applied: &[Intent]) -> Result<(), Error> {
+        let (version, kind) = (text::str_at(object, "/apiVersion"), text::str_at(object, "/kind"));
+        let defines = |intent: &Intent| {
+            let spec = &intent.object["spec"];
+            intent.resource.kind == "CustomResourceDefinition"
+                && spec["group"] == parse_group_version(version).0
+                && spec["names"]["kind"] == kind
+        };
+
+        let began = Instant::now();
+        while self.of_manifest(version, kind).is_none() {
+            *self = Self::discover(api).await?;
+            if self.of_manifest(version, kind).is_some()
+                || !applied.iter().any(defines)
+                || began.elapsed() > SERVED_WITHIN
+            {
+                break;
+            }
+            sleep(SERVED_POLL).await;
+        }
+        Ok(())
     }
 
     /// Reads one aggregated discovery document.

@@ -115,6 +115,7 @@ fn parse(object: Value, place: &Place) -> Vec<Result<Document, ManifestError>> {
 }
 
 /// A document resolved against the server: its resource, namespace and name.
+#[derive(Clone)]
 pub struct Intent {
     pub resource: Resource,
     pub namespace: String,

@@ -56,7 +56,7 @@ impl Default for Routes {
 
 impl Routes {
     /// Runs the operation that the request names. `api` must keep its warnings, and serve only this request.
-    pub fn answer<'a>(&'a self, api: &'a dyn Api, request: Request<Body>) -> BoxFuture<'a, Result<Response, Status>> {
+    pub fn answer(&self, api: Box<dyn Api + Send>, request: Request<Body>) -> BoxFuture<'_, Result<Response, Status>> {
         Box::pin(async move {
             let (head, body) = request.into_parts();
             if head.method != Method::POST {
@@ -77,11 +77,15 @@ impl Routes {
             let name = head.uri.path().strip_prefix(PATH).unwrap_or_default();
             if name == "apply" {
                 let turn = Turn::take(&self.parsing).await?;
-                let applied = apply::apply(api, &turn, turn.parse(body).await?).await?;
-                return turn.run(move || reply(&applied)).await?;
+                // A browser aborts its requests when a network interface appears, as for a pod that this has just made.
+                let applying = tokio::spawn(async move {
+                    let applied = apply::apply(&*api, &turn, turn.parse(body).await?).await?;
+                    turn.run(move || reply(&applied)).await?
+                });
+                return applying.await.map_err(Status::internal)?;
             }
             let late = |_| Status::timeout(format!("{name} did not finish in time, but may have taken effect"), 1);
-            timeout(DEADLINE, self.run(api, name, &turn, body)).await.map_err(late)?
+            timeout(DEADLINE, self.run(&*api, name, &turn, body)).await.map_err(late)?
         })
     }
 

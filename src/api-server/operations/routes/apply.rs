@@ -83,7 +83,7 @@ pub async fn apply(api: &dyn Api, turn: &Turn, ask: Ask) -> Result<Answer, Statu
     let resources = timeout_at(deadline, Resources::discover(api)).await;
     let resources = resources.map_err(|_| Status::timeout("the server did not list its resources", 1))??;
 
-    let mut pass = Pass { api, turn, namespace, resources, earlier: Earlier::default() };
+    let mut pass = Pass { api, turn, namespace, resources, earlier: Earlier::default(), applied: Vec::new() };
     let mut outcomes = Vec::new();
     for (index, document) in documents.into_iter().enumerate() {
         let done = match document {
@@ -151,6 +151,7 @@ struct Pass<'a> {
     namespace: String,
     resources: Resources,
     earlier: Earlier,
+    applied: Vec<Intent>,
 }
 
 /// An object before and after its write.
@@ -162,16 +163,13 @@ struct Written {
 
 impl Pass<'_> {
     async fn apply(&mut self, document: &Document, seen: Option<&str>) -> Result<Done, Error> {
-        // A CRD applied earlier may have added the kind.
-        if !serves(&self.resources, document) {
-            self.resources = Resources::discover(self.api).await?;
-        }
+        self.resources.look_for(self.api, &document.object, &self.applied).await?;
         let intent = self.intent(document, &self.resources)?;
 
         // Without a diff, as after an error in the preview, it may only add an object or continue with one of this text.
         let absent = seen::of(&intent.resource, None);
         let mut seen = seen;
-        if seen.is_none() && !self.earlier.objects.contains(&identity(&intent)) {
+        if seen.is_none() && !self.applied.iter().any(|earlier| identity(earlier) == identity(&intent)) {
             if is_segment(&intent.name) && self.api.find(&intent.path()).await.is_ok_and(|live| live.is_some()) {
                 // Its error says more than a conflict would.
                 self.write(&intent, &document.place, Mode::ServerDryRun, None).await?;
@@ -180,7 +178,7 @@ impl Pass<'_> {
         }
 
         let written = self.write(&intent, &document.place, Mode::Real, seen).await?;
-        self.earlier.objects.insert(identity(&intent));
+        self.applied.push(intent.clone());
         Ok(Done::new(intent, written.action, None))
     }
 

@@ -44,15 +44,15 @@ pub struct AskRound {
     node: String,
     /// The UIDs of the pods whose [`Loss`] the user has accepted.
     confirmed: Vec<String>,
-    /// Whether to cordon the node.
-    begins: bool,
+    /// From the previous [`Round`]. Without it, this is the first, which cordons the node.
+    left: Option<Vec<String>>,
 }
 
 #[derive(Serialize)]
 pub struct Round {
     state: State,
-    /// The number of pods that have yet to leave.
-    left: usize,
+    /// The UIDs of the pods that have yet to leave. As in the command, one that arrives after the cordon stays.
+    left: Vec<String>,
     message: String,
 }
 
@@ -82,7 +82,7 @@ pub async fn round(api: &dyn Api, ask: AskRound) -> Result<Round, Status> {
     let node = ask.node.as_str();
     check_name("node", node)?;
     let was_cordoned = is_cordoned(api, node).await?;
-    if ask.begins {
+    if ask.left.is_none() {
         let pods = Pods::on(api, node).await?;
         pods.check_confirmed(&ask.confirmed)?;
         Handover::plan(api, node, &pods.to_evict()).await?;
@@ -93,20 +93,25 @@ pub async fn round(api: &dyn Api, ask: AskRound) -> Result<Round, Status> {
     }
 
     // A pod may have arrived just before the cordon.
-    let pods = Pods::on(api, node).await?;
-    let left = pods.going.len();
-    if !ask.begins && !was_cordoned {
-        return Ok(Round { state: State::Uncordoned, left, message: format!("{node} was uncordoned") });
+    let mut pods = Pods::on(api, node).await?;
+    pods.going.retain(|(pod, _)| ask.left.as_ref().is_none_or(|left| left.iter().any(|uid| uid == meta::uid(pod))));
+    let left: Vec<String> = pods.going.iter().map(|(pod, _)| meta::uid(pod).to_owned()).collect();
+    if ask.left.is_some() && !was_cordoned {
+        return Ok(Round {
+            state: State::Uncordoned,
+            left,
+            message: format!("{node} was uncordoned, so its drain has ended."),
+        });
     }
     pods.check_confirmed(&ask.confirmed)?;
 
-    let (state, message) = if left > 0 {
+    let (state, message) = if !left.is_empty() {
         let awaited = evict(api, node, &pods.to_evict()).await?;
-        (State::Draining, awaited.unwrap_or_else(|| format!("waiting for {} to terminate", counted(left, "pod"))))
+        (State::Draining, awaited.unwrap_or_else(|| format!("waiting for {} to terminate", counted(left.len(), "pod"))))
     } else {
         match Handover::resume(api, node).await?.stage(api, node).await? {
             Stage::Awaits(volumes) => (State::Draining, format!("handing over the replicated volumes {volumes}")),
-            Stage::Done(None) => (State::Drained, format!("{node} is drained")),
+            Stage::Done(None) => (State::Drained, format!("{node} is drained.")),
             Stage::Done(Some(warning)) => (State::Drained, format!("{node} is drained. {warning}")),
         }
     };
@@ -122,6 +127,9 @@ async fn evict(api: &dyn Api, node: &str, pods: &[&Value]) -> Result<Option<Stri
 
     let mut blocked = None;
     for batch in pods.chunks(EVICTIONS_MAX) {
+        if !is_cordoned(api, node).await? {
+            return Ok(None);
+        }
         let requests: Vec<_> = batch.iter().map(|pod| eviction::request(api, pod, Removal::default())).collect();
         for (pod, outcome) in batch.iter().zip(futures::future::join_all(requests).await) {
             if let Outcome::Blocked(error) = outcome? {

@@ -113,7 +113,7 @@ impl Cluster {
         let request = axum::http::Request::post(format!("{PATH}{name}")).header("content-type", "application/json");
         let request = request.body(Body::from(body.to_string())).unwrap();
 
-        let response = Routes::default().answer(&api, request).await.map_err(|status| status.http_code())?;
+        let response = Routes::default().answer(Box::new(api), request).await.map_err(|status| status.http_code())?;
         Ok(serde_json::from_slice(&axum::body::to_bytes(response.into_body(), usize::MAX).await.unwrap()).unwrap())
     }
 
@@ -121,8 +121,8 @@ impl Cluster {
         Ok(self.ask("apply", json!({"text": text, "namespace": "default", "seen": seen})).await?["documents"].take())
     }
 
-    async fn round(&self, confirmed: &[&str], begins: bool) -> Result<Value, u16> {
-        self.ask("drain", json!({"node": "n1", "confirmed": confirmed, "begins": begins})).await
+    async fn round(&self, confirmed: &[&str], left: &Value) -> Result<Value, u16> {
+        self.ask("drain", json!({"node": "n1", "confirmed": confirmed, "left": left})).await
     }
 }
 
@@ -225,26 +225,41 @@ async fn a_drain_evicts_only_confirmed_losses_and_ends_when_its_node_is_uncordon
     let plan = cluster.ask("drain-plan", json!({"node": "n1"})).await.unwrap();
     let cache = json!({"namespace": "a", "name": "cache", "uid": "cache", "losesData": true, "isUnreplaced": false});
     assert_eq!((&plan["evicted"][0], &plan["staying"][0]["name"]), (&cache, &json!("log")));
-    assert_eq!(cluster.round(&[], true).await, Err(409));
+    assert_eq!(cluster.round(&[], &Value::Null).await, Err(409));
     assert_eq!(cluster.objects(), before);
 
     cluster.0.lock().has_budget = true;
-    let blocked = cluster.round(&["cache"], true).await.unwrap();
+    let blocked = cluster.round(&["cache"], &Value::Null).await.unwrap();
     assert_eq!(
         blocked,
-        json!({"state": "draining", "left": 2, "message": "waiting to evict a/cache: refused with 429"})
+        json!({"state": "draining", "left": ["cache", "web"], "message": "waiting to evict a/cache: refused with 429"})
     );
 
     cluster.0.lock().has_budget = false;
     cluster.set_spec(NODE, json!({}));
-    assert_eq!(cluster.round(&["cache"], false).await.unwrap()["state"], "uncordoned");
+    let left = &blocked["left"];
+    assert_eq!(cluster.round(&["cache"], left).await.unwrap()["state"], "uncordoned");
+    assert_eq!(cluster.objects().len(), before.len());
 
+    // A replacement that tolerates the cordon would otherwise be evicted again and again.
     cluster.set_spec(NODE, json!({"unschedulable": true}));
-    cluster.add_pod("late", "", "secret");
-    assert_eq!(cluster.round(&["cache"], false).await, Err(409));
-    assert_eq!(cluster.objects().len(), before.len() + 1);
+    cluster.add_pod("returned", "ReplicaSet", "emptyDir");
+    assert_eq!(cluster.round(&[], left).await, Err(409));
+    assert_eq!(cluster.round(&["cache"], left).await.unwrap()["state"], "draining");
+    assert_eq!(cluster.round(&["cache"], left).await.unwrap()["state"], "drained");
+    let pods = cluster.objects().into_keys().filter_map(|path| Some(path.split_once("/pods/")?.1.to_owned()));
+    assert_eq!(Vec::from_iter(pods), ["log", "returned"]);
+}
 
-    assert_eq!(cluster.round(&["cache", "late"], false).await.unwrap()["left"], 3);
-    assert_eq!(cluster.round(&[], false).await.unwrap()["state"], "drained");
-    assert!(cluster.objects().contains_key("/api/v1/namespaces/a/pods/log"));
+#[tokio::test]
+async fn a_document_whose_diff_was_not_shown_changes_no_existing_object() {
+    let cluster = Cluster::new();
+    let before = cluster.objects();
+
+    let refused = cluster.apply(TEXT, json!([null])).await.unwrap();
+    assert!(refused[0]["error"].as_str().unwrap().contains("review it again"), "{refused}");
+    assert_eq!(cluster.objects(), before);
+
+    let twice = format!("{TEXT}\n---\n{}", TEXT.replace('2', "3")).replace("web", "new");
+    assert_eq!(cluster.apply(&twice, json!(["absent", null])).await.unwrap()[1]["action"], "configured");
 }

@@ -3,7 +3,7 @@
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::progress::Progress;
-use phalanx_cli_base::text::{harmless, str_at};
+use phalanx_cli_base::text::harmless;
 use phalanx_cli_base::{CliError, Global};
 use phalanx_compose::live;
 use serde_json::Value;
@@ -85,7 +85,8 @@ impl Pass<'_, '_> {
             let result = match document {
                 Err(error) => Err(CliError::new(error)),
                 Ok(document) => {
-                    self.discover(&document.object).await?;
+                    let written = if self.args.dry_run == DryRun::None { applied.as_slice() } else { &[] };
+                    self.resources.look_for(self.client, &document.object, written).await?;
                     one(self.client, &self.resources, &document, self.args, self.global, self.projects, progress)
                         .await
                         .inspect_err(|_| self.projects.fail(&document.object))
@@ -106,14 +107,6 @@ impl Pass<'_, '_> {
             }
         }
         Ok(applied)
-    }
-
-    /// Looks for an unknown kind again, because a CRD applied earlier may have added it.
-    async fn discover(&mut self, object: &Value) -> Result<(), CliError> {
-        if self.resources.of_manifest(str_at(object, "/apiVersion"), str_at(object, "/kind")).is_none() {
-            self.resources = Resources::discover(self.client).await?;
-        }
-        Ok(())
     }
 
     fn report(&mut self, intent: &Intent, object: Value, done: &'static str) -> Result<(), CliError> {

@@ -229,7 +229,7 @@ async fn serve_cluster(cluster: &Cluster, request: Request) -> Result<Response, 
     let Some(own) = path.strip_prefix(phalanx_console::PATH) else {
         let forwarder = cluster.forwarder().await.map_err(|e| Status::service_unavailable(e.to_string(), 1))?;
         if path.starts_with(phalanx_operations::PATH) {
-            return cluster.operations.answer(&forwarder.now().await.client.collecting(), request).await;
+            return cluster.operations.answer(Box::new(forwarder.now().await.client.collecting()), request).await;
         }
         return Ok(forwarder.carry(request).await);
     };

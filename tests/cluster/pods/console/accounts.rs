@@ -67,11 +67,11 @@ fn console_shows_each_account_what_its_kubectl_shows() {
         let figures = json!([ready(account.list("pods"), "1/1"), ready(account.list("nodes"), "Ready")]);
         browser.evaluate(&format!("wallAgrees({figures})"));
 
-        browser.press("Sign out");
+        assert_eq!(browser.evaluate("forbidden"), json!([]));
+        browser.leave("control('Sign out').click()");
         browser.until("the form", "Boolean(control('Sign in'))");
         assert_eq!(browser.evaluate("Object.values(sessionStorage).some((value) => value.startsWith('ey'))"), false);
     }
-    assert_eq!(browser.evaluate("forbidden"), json!([]));
 }
 
 #[test]

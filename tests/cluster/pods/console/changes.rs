@@ -32,8 +32,9 @@ fn console_has_the_commands_status_for_good_slow_and_failing_rollouts() {
     cluster.must(&["patch", "deployment", "web", "-p", r#"{"spec":{"progressDeadlineSeconds":1}}"#]);
     assert_rollout(browser, cluster, "Rollout failed");
 
-    cluster.must(&["patch", "deployment", "web", "-p", r#"{"spec":{"progressDeadlineSeconds":600}}"#]);
     browser.press("YAML");
+    browser.shows("progressDeadlineSeconds: 1\n");
+    cluster.must(&["patch", "deployment", "web", "-p", r#"{"spec":{"progressDeadlineSeconds":600}}"#]);
     browser.shows("progressDeadlineSeconds: 600");
     browser.press("Undo rollout");
     assert_rollout(browser, cluster, "Rollout complete");
@@ -145,6 +146,31 @@ fn console_shows_every_line_of_a_log_once_while_each_server_dies() {
     let lines: Vec<String> = serde_json::from_value(lines).expect("strings");
     let first: usize = lines[0].parse().expect("a number");
     assert_eq!(lines, Vec::from_iter((first..first + lines.len()).map(|number| number.to_string())));
+    session.assert_same_origin();
+}
+
+/// `--nocapture` prints how long the page took for a frame.
+#[test]
+fn console_filters_a_list_of_2000_pods_while_they_change() {
+    let Some(mut session) = Session::start(1, &[]) else { return };
+    let Session { browser, cluster, .. } = &mut session;
+    let mut web: Value = serde_json::from_str(&super::super::deployment(2_000)).expect("JSON");
+    web["spec"]["template"]["spec"]["schedulerName"] = "none".into();
+    browser.go("#/pods");
+    cluster.apply(&web.to_string());
+    cluster.apply(&markup_pod());
+    browser.until("all pods", "document.querySelector('#page .count').textContent === '2001'");
+
+    browser.evaluate("timeFrames()");
+    cluster.must(&["scale", "deployment", "web", "--replicas", "1000"]);
+    browser.until("fewer pods", "Number(document.querySelector('#page .count').textContent) < 2001");
+    browser.evaluate("enter(control('Filter Pods'), 'markup')");
+    browser.until("one row", "control('markup') && document.querySelectorAll('#page tbody tr').length === 1");
+    browser.evaluate("enter(control('Filter Pods'), '')");
+    browser.until("the remaining pods", "document.querySelector('#page .count').textContent === '1001'");
+
+    println!("frames in ms, as median, 95th percentile and longest: {}", browser.evaluate("frameTimes()"));
+    assert_eq!(browser.evaluate("document.querySelectorAll('#page tbody tr').length"), 300);
     session.assert_same_origin();
 }
 

@@ -53,7 +53,7 @@ const wallAgrees = ([pods, nodes]) => until(`the figures ${JSON.stringify([pods,
   const wall = document.querySelector('#page .wall').textContent;
   const has = (figure, words) => (figure ? wall.includes(`${figure.join('/')}${words}`) : !new RegExp(`\\d ?${words}`).test(wall));
   return has(pods, 'pods Ready') && has(nodes, 'machines up') && (refusals().length > 0) === !(pods && nodes)
-    && (Boolean(pods) || !/All Ready|no pods/.test(wall));
+    && (Boolean(pods) || !/All Ready(?! after)|no pods/.test(wall));
 });
 
 /** From now on, watches stay silent, and a forbidden list looks empty. */
@@ -66,4 +66,15 @@ function plantFaults() {
   };
 }
 
-Object.assign(globalThis, { agrees, applyText, fact, namespaces, notice, plantFaults, wallAgrees });
+/** Records the time between frames from now on, for `frameTimes()`. */
+function timeFrames() {
+  const times = [];
+  const next = (before) => requestAnimationFrame((now) => {
+    if (before) times.push(now - before);
+    next(now);
+  });
+  next();
+  globalThis.frameTimes = () => [0.5, 0.95, 1].map((share) => Math.round(times.toSorted((a, b) => a - b)[Math.floor(share * (times.length - 1))]));
+}
+
+Object.assign(globalThis, { agrees, applyText, fact, namespaces, notice, plantFaults, timeFrames, wallAgrees });
