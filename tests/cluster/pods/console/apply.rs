@@ -56,10 +56,11 @@ fn console_apply_has_the_results_and_errors_of_the_command() {
 
     let mut kinds = BTreeSet::new();
     let mut errors = 0;
+    let mut differences = Vec::new();
     for (name, manifest) in samples() {
         let console = by_console(&mut session.browser, &manifest);
         let command = by_command(&other, &manifest);
-        assert_eq!(difference(&console, &command), None, "{name}");
+        differences.extend(difference(&console, &command).map(|how| format!("{name}\n{how}")));
 
         kinds.extend(command.done.iter().filter_map(|line| Some(line.split_once('/')?.0.to_owned())));
         errors += command.errors.len();
@@ -68,10 +69,11 @@ fn console_apply_has_the_results_and_errors_of_the_command() {
     assert!(kinds.len() >= 5 && errors >= 5, "the samples test too little: {kinds:?}, {errors} errors");
     let kinds = Vec::from_iter(kinds).join(",");
     let (ours, theirs) = (applied(&session.cluster, &kinds), applied(&other, &kinds));
-    assert_eq!(Vec::from_iter(ours.keys()), Vec::from_iter(theirs.keys()));
-    for (name, object) in &ours {
-        assert_eq!(*object, theirs[name], "{name}");
-    }
+    let names: BTreeSet<_> = ours.keys().chain(theirs.keys()).collect();
+    let unequal = names.iter().filter(|name| ours.get(**name) != theirs.get(**name));
+    differences.extend(unequal.map(|name| format!("{name}\n{}\n{}", json!(ours.get(*name)), json!(theirs.get(*name)))));
+    assert!(differences.is_empty(), "{}", differences.join("\n\n"));
+    println!("{} objects and {errors} errors are equal", names.len());
     session.assert_same_origin();
 }
 
