@@ -24,17 +24,26 @@ function paper(label) {
     for (const line of output.children) line.hidden = !line.className && !matches(line.textContent);
   } });
   const matches = (line) => search.value === '' || line.toLowerCase().includes(search.value.toLowerCase());
+  let frame = null;
+
+  /** Keeps the end in view, unless the user is reading earlier lines. Measuring lays the log out, so it is done once a frame. */
+  function followEnd() {
+    if (frame !== null) return;
+    const atEnd = output.scrollTop + output.clientHeight >= output.scrollHeight - 40;
+    frame = requestAnimationFrame(() => {
+      frame = null;
+      if (atEnd) output.scrollTop = output.scrollHeight;
+    });
+  }
 
   /** Appends lines, and returns the last. A search never hides one that has a `style`. */
   function add(batch, style) {
-    const atEnd = output.scrollTop + output.clientHeight >= output.scrollHeight - 40;
+    followEnd();
     output.append(...batch.slice(-KEPT_LINES).map((line) => {
       const clean = line.replace(CONTROL_CODES, '');
       return h('div', { class: style, hidden: !style && !matches(clean) }, clean || ' ');
     }));
     while (output.childElementCount > KEPT_LINES) output.firstElementChild.remove();
-    // Do not scroll if the user is reading earlier lines.
-    if (atEnd) output.scrollTop = output.scrollHeight;
     return output.lastChild;
   }
 

@@ -136,7 +136,7 @@ fn samples() -> Vec<(String, String)> {
         ("a new kind", format!("{WIDGETS}---\n{{apiVersion: shop.test/v1, kind: Widget, metadata: {{name: sign}}}}")),
         ("a broken document between good ones", format!("{}---\na: [\n---\n{}", map("before"), map("after"))),
         ("a tab", map("tab").replace("  a: b", "\ta: b")),
-        ("an unknown field", map("unknown").replace("data:", "date:")),
+        ("an unknown field", map("unknown").replace("\ndata:", "\ndate:")),
         ("an unknown kind", map("kind").replace("ConfigMap", "Configmap2")),
         ("a number as text", map("number").replace("a: b", "a: 1")),
         ("no name", map("x").replace("name: x", "generateName: x-")),
@@ -161,7 +161,7 @@ fn by_command(cluster: &Cluster, manifest: &str) -> Told {
     let output = command.output().expect("run");
 
     let errors = String::from_utf8_lossy(&output.stderr);
-    let errors = errors.lines().filter(|line| !line.to_lowercase().starts_with("warning: "));
+    let errors = errors.lines().filter(|line| !line.to_lowercase().starts_with("warning: ") && *line != "Applying ...");
     Told {
         done: String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect(),
         errors: errors.map(|line| line.trim_start_matches("error: ").to_owned()).collect(),

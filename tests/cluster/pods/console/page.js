@@ -37,7 +37,12 @@ function until(what, is) {
 const shows = (words) => Boolean(document.getElementById('page')?.textContent.includes(words));
 const machine = (name) => [...document.querySelectorAll('.machine')].find((panel) => panel.querySelector('a').textContent === name);
 const logs = () => document.querySelector('[aria-label="Logs"]');
-const terminal = () => document.querySelector('.xterm-rows').textContent.replaceAll('\u00a0', ' ');
+/** The terminal's text. It is drawn only while it is on the screen, and a growing log can push it off. */
+function terminal() {
+  const rows = document.querySelector('.xterm-rows');
+  rows.scrollIntoView({ block: 'nearest' });
+  return rows.textContent.replaceAll('\u00a0', ' ');
+}
 /** The number of rows on the terminal's screen, without the scrollback. */
 const terminalRows = () => document.querySelectorAll('.xterm-rows > div').length;
 /** The color of the terminal's text that consists of `words`. */
