@@ -73,10 +73,12 @@ async fn no_operation_exceeds_the_permissions_of_its_caller() {
     let text = "{apiVersion: v1, kind: Secret, metadata: {name: key}, stringData: {a: b}}";
     let operations = [
         ("apply", json!({"text": text, "namespace": "default"}), false),
-        ("apply", json!({"text": text, "namespace": "default", "seen": [null]}), false),
+        ("apply", json!({"text": text.replace("key", "new"), "namespace": "default", "seen": [null]}), false),
         ("show", json!({"path": format!("{SECRETS}/key")}), false),
         ("show", json!({"path": WEB}), true),
         ("edit", json!({"path": WEB, "text": edited, "seen": shown["seen"], "dryRun": false}), false),
+        ("history", json!({"path": format!("{SECRETS}/key")}), false),
+        ("history", json!({"path": WEB}), true),
         ("rollout", json!({"path": WEB}), true),
         ("revisions", json!({"path": WEB}), true),
         ("undo", json!({"path": WEB, "generation": generation, "revision": 1}), false),

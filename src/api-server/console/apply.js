@@ -7,7 +7,7 @@ import { changes } from "./edit.js";
 const DRAFT = `phalanx-draft/${context ?? ''}`;
 
 /** @type {(result: Record<string, any>, isPreview: boolean) => HTMLElement} */
-function item({ error, display, action, warnings, before, after, unchecked, ...object }, isPreview) {
+function item({ error, display, action, warnings, diff, unchecked, ...object }, isPreview) {
   if (error) return h('li', { class: 'trouble' }, h('p', null, error));
 
   const exists = !isPreview || action !== 'created';
@@ -15,7 +15,7 @@ function item({ error, display, action, warnings, before, after, unchecked, ...o
   return h('li', null,
     h('p', null, exists ? h('a', { href: pageOf(object, object.namespace, object.name) }, display) : display, ' ', isPreview && tense, action),
     [...warnings, unchecked].filter(Boolean).map((line) => h('p', { class: 'hint' }, line)),
-    isPreview && changes(before ?? '', after ?? ''));
+    diff && changes(diff));
 }
 
 /** @param {HTMLElement} place */

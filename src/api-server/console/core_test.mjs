@@ -4,7 +4,6 @@ import assert from 'node:assert/strict';
 import { Catalog, OBJECTS_MAX, REQUESTS_MAX } from './catalog.js';
 import { displayName, columnAt, compare, firstOf, markOf, podOf, rowOf, secondsOf, selectorText } from './cells.js';
 import { pathsOf, pitchOf, shapeOf } from './pod_grid.js';
-import { diff, hunks } from './diff.js';
 import { Frames } from './frames.js';
 import { between, summarizeLinks } from './mesh.js';
 import { fromEvents, loadFailures, newest, others, storeFailures } from './failure_history.js';
@@ -365,16 +364,6 @@ const tests = {
     assert.deepEqual(links.map(([a, b, state]) => `${a}${b} ${state}`), ['01 up', '02 slow', '03 gone', '12 down', '13 gone', '23 gone']);
     assert.equal(summarizeLinks(links), '1 of 3 links down');
     assert.equal(summarizeLinks(links.slice(0, 1)), '1 link, 0.5 ms');
-  },
-
-  'a diff has each line once, and omits lines far from changes'() {
-    const before = 'a\nb\nc\nd\ne\nf\ng\nh';
-    assert.deepEqual(hunks(diff(before, before)), []);
-    const after = before.replace('b', 'B\nnew').replace('h', '');
-    const lines = diff(before, after);
-    const side = (without) => lines.filter(([sign]) => sign !== without).map(([, line]) => line).join('\n');
-    assert.deepEqual([side('+'), side('-')], [before, after]);
-    assert.deepEqual(hunks(diff('1\n2\n3\n4\n5\n6', '1\n2\n3\n4\n5\nsix')), [null, [' ', '3'], [' ', '4'], [' ', '5'], ['-', '6'], ['+', 'six']]);
   },
 
   'pods are labeled with their workload'() {

@@ -99,10 +99,10 @@ function storage(claim, volumes, classes, pods) {
   const requested = spec.resources?.requests?.storage;
   const size = status.capacity?.storage ?? requested;
   const node = spec.volumeName && (nodeOfVolume(volume) ?? nodeOfPods(claim, pods?.items));
-  const record = recordOf(volume);
+  const record = annotation(volume, REPLICATION);
 
   const choice = metadata.annotations?.[BACKUP] ?? storageClass?.metadata.annotations?.[BACKUP];
-  const { madeS, verifiedS, failure, isDefault } = backupStatusOf(claim);
+  const { madeS, verifiedS, failure, isDefault } = annotation(claim, BACKUP_STATUS) ?? {};
   const schedule = (choice ? choice === 'true' : isDefault) ? 'on' : 'off';
 
   return card('Storage', definitions([
@@ -131,13 +131,10 @@ function standby({ standby: { node }, state, aloneSinceS }) {
   return h('span', { class: 'trouble' }, state === 'Alone' ? [`${node}, not current`, since] : `${node}, possibly not current`);
 }
 
-/**
- * @param {ApiObject | null} volume
- * @returns {ApiObject | null} which copies a replicated volume has
- */
-function recordOf(volume) {
+/** @type {(object: ApiObject | undefined, name: string) => ApiObject | null} An annotation that holds JSON. */
+function annotation(object, name) {
   try {
-    return JSON.parse(volume.metadata.annotations[REPLICATION]);
+    return JSON.parse(object.metadata.annotations[name]);
   } catch {
     return null;
   }
@@ -186,25 +183,13 @@ async function backups(claim, signal) {
     return table([], ['None. To save a local-path volume: ', h('code', null, `phalanx volume backup ${name} -n ${namespace}`)]);
   }
 
-  const { broken = [] } = backupStatusOf(claim);
+  const { broken = [] } = annotation(claim, BACKUP_STATUS) ?? {};
   const rows = listed.items.slice(-BACKUPS_SHOWN).reverse().map(({ id, claimUid, timeS, bytes }) => [
     [h('code', null, id), claimUid !== uid && ' (earlier claim)', broken.includes(id) && h('span', { class: 'trouble' }, ' damaged')],
     new Date(timeS * 1_000).toLocaleString([], { dateStyle: 'medium', timeStyle: 'short' }),
     typeof bytes === 'number' ? sizeText(bytes) : '–',
   ]);
   return table(rows, rows.length < listed.items.length && `The newest ${rows.length} of ${listed.items.length}.`);
-}
-
-/**
- * @param {ApiObject} claim
- * @returns {{madeS?: number, verifiedS?: number, failure?: string, broken?: string[]}}
- */
-function backupStatusOf({ metadata }) {
-  try {
-    return JSON.parse(metadata.annotations[BACKUP_STATUS]) ?? {};
-  } catch {
-    return {};
-  }
 }
 
 /**

@@ -1,12 +1,11 @@
 // The YAML view and editor. A dry run shows the changes as the server would store them before they are saved.
 
 import { operate } from "./api.js";
-import { diff, hunks } from "./diff.js";
 import { act, fill, h, notify, text } from "./dom.js";
 import { folded, slot } from "./slot.js";
 
 const REREAD_MS = 60_000;
-const WORDS = { '+': 'added: ', '-': 'removed: ' };
+const KINDS = { '+': 'added', '-': 'removed' };
 
 /** @type {(subject: import('./subject.js').Subject, signal: AbortSignal) => HTMLElement} */
 export function yaml(subject, signal) {
@@ -55,8 +54,8 @@ function editor(place, path, { yaml: original, seen }, close) {
     const checked = area.value;
     const answer = await send(true);
     if (!answer || area.value !== checked) return;
-    save.hidden = answer.before === answer.after;
-    fill(result, save.hidden ? h('p', { class: 'hint' }, 'The server would change nothing.') : changes(answer.before, answer.after));
+    save.hidden = answer.diff === '';
+    fill(result, save.hidden ? h('p', { class: 'hint' }, 'The server would change nothing.') : changes(answer.diff));
   });
   const save = act('Save', async () => {
     if (!await send(false)) return null;
@@ -69,9 +68,9 @@ function editor(place, path, { yaml: original, seen }, close) {
   notify('Press Check to preview your changes as the server would store them.');
 }
 
-/** @type {(before: string, after: string) => HTMLElement} */
-export function changes(before, after) {
-  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Changes' }, hunks(diff(before, after)).map((line) => (line === null
+/** @type {(diff: string) => HTMLElement} Shows a unified diff. */
+export function changes(diff) {
+  return h('pre', { class: 'diff', tabindex: 0, 'aria-label': 'Changes' }, diff.split('\n').filter(Boolean).map((line) => (line.startsWith('@@')
     ? h('div', { class: 'hint' }, '⋯')
-    : h('div', { class: { '+': 'added', '-': 'removed' }[line[0]] }, h('span', { class: 'unseen' }, WORDS[line[0]]), `${line[0]} ${line[1]}`))));
+    : h('div', { class: KINDS[line[0]] }, KINDS[line[0]] && h('span', { class: 'unseen' }, `${KINDS[line[0]]}: `), `${line[0]} ${line.slice(1)}`))));
 }

@@ -1,8 +1,10 @@
 // Runs commands in a container, with plain output or in a terminal. Can add an ephemeral container to a pod that has no
 // shell.
 
-import { get, patch, pathOf, POD, socket } from "./api.js";
+import { get, patch, socket } from "./api.js";
+import { containersOf } from "./cells.js";
 import { act, fill, h } from "./dom.js";
+import { containerChooser } from "./logs.js";
 import { screen } from "./screen.js";
 import { loadXterm } from "./xterm.js";
 
@@ -19,8 +21,6 @@ const MESSAGE_BYTES_MAX = 64 * 1024;
 const SHELL = 'command -v bash >/dev/null && exec bash; exec sh';
 const COLOURS = 'export TERM=xterm-256color; ';
 const DEBUG_IMAGE = 'busybox';
-const START_MS = 120_000;
-const POLL_MS = 500;
 
 /** Describes how a command ended, from its `Status`. */
 function endOf(content) {
@@ -73,35 +73,26 @@ function send(link, channel, bytes) {
   }
 }
 
-/**
- * Starts an ephemeral container that shares the process namespace of `target`. Returns it once it is running, or null
- * if aborted.
- */
-async function helper(path, image, target, signal) {
-  const { spec } = await get(path);
-  const all = spec.ephemeralContainers ?? [];
+/** Starts an ephemeral container that shares the process namespace of `target`. Resolves to its name once it is running. */
+async function helper(subject, image, target, signal) {
+  const { ephemeralContainers: all = [], containers } = subject.object.spec;
   const name = `debugger-${all.length + 1}`;
-  const isOrdinary = spec.containers.some((one) => one.name === target);
+  const isOrdinary = containers.some((one) => one.name === target);
   const container = { name, image, stdin: true, tty: true, targetContainerName: isOrdinary ? target : undefined };
-  await patch(`${path}/ephemeralcontainers`, { spec: { ephemeralContainers: [...all, container] } });
-  for (const begun = Date.now(); Date.now() < begun + START_MS;) {
-    const { status } = await get(path);
-    if (signal.aborted) return null;
-    const state = status.ephemeralContainerStatuses?.find((one) => one.name === name)?.state;
-    if (state?.running) return container;
-    if (state?.terminated) throw new Error(`${name} exited immediately: ${state.terminated.message || state.terminated.reason}`);
-    if (/^(Err|Invalid)|Error$|BackOff$/.test(state?.waiting?.reason ?? '')) throw new Error(state.waiting.message || state.waiting.reason);
-    await new Promise((resolve) => setTimeout(resolve, POLL_MS));
-  }
-  throw new Error(`${name} is not running yet. Check its state above, and attach once it is running.`);
+  await patch(`${subject.path}/ephemeralcontainers`, { spec: { ephemeralContainers: [...all, container] } });
+
+  return new Promise((resolve, reject) => subject.each(signal, ({ status }) => {
+    const { running, terminated, waiting } = status.ephemeralContainerStatuses?.find((one) => one.name === name)?.state ?? {};
+    if (running) resolve(name);
+    if (terminated) reject(new Error(`${name} exited immediately: ${terminated.message || terminated.reason}`));
+    if (/^(Err|Invalid)|Error$|BackOff$/.test(waiting?.reason ?? '')) reject(new Error(waiting.message || waiting.reason));
+  }));
 }
 
 /** The card for running commands in a pod's containers. */
-export function exec(pod, signal) {
-  const path = pathOf(POD, pod.metadata.namespace, pod.metadata.name);
-  const all = ['containers', 'initContainers', 'ephemeralContainers'].flatMap((list) => pod.spec[list] ?? []);
-  const container = h('select', { 'aria-label': 'Container for the command' }, all.map(({ name }) => h('option', { value: name }, name)));
-  container.value = all[0]?.name ?? '';
+export function exec(subject, signal) {
+  const { path } = subject;
+  const container = containerChooser(subject, signal, { 'aria-label': 'Container for the command' });
   const line = h('input', { class: 'command', 'aria-label': 'Command', placeholder: 'ls -l /', autocomplete: 'off', spellcheck: 'false',
     required: true });
   const stop = h('button', { type: 'button', hidden: true, onclick: () => running?.close() }, 'Disconnect');
@@ -185,7 +176,7 @@ export function exec(pod, signal) {
   }
 
   async function open(isAttached) {
-    const { tty, stdin } = isAttached ? all.find(({ name }) => name === container.value) : { tty: true, stdin: true };
+    const { tty, stdin } = isAttached ? containersOf(subject.object).find(({ name }) => name === container.value) : { tty: true, stdin: true };
     const command = isAttached ? [] : ['sh', '-c', COLOURS + (line.value || SHELL)];
     // Without a TTY, only output is attached.
     const streams = tty ? ['tty', 'stdout', stdin && 'stdin'].filter(Boolean) : ['stdout', 'stderr'];
@@ -218,11 +209,7 @@ export function exec(pod, signal) {
   }
 
   const start = act('Start and attach', async () => {
-    const one = await helper(path, image.value.trim(), container.value, signal);
-    if (one === null) return;
-    all.push(one);
-    container.append(h('option', { value: one.name }, one.name));
-    container.value = one.name;
+    container.value = await helper(subject, image.value.trim(), container.value, signal);
     await open(true);
   });
   return h('section', { class: 'card' }, h('h2', null, 'Run a command'),

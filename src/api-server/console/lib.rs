@@ -26,7 +26,7 @@
 //!   api.js         requests and streams, with the user's token; tunnel.js: requests to one of several clusters
 //!   armed.js       the "Break things" switch
 //!   dom.js         creates elements, never parsing text as markup
-//!   stopwatch.js, diff.js   pure helpers
+//!   stopwatch.js   times a recovery; pure
 //!   core_test.mjs, terminal_test.mjs, tree_test.mjs   `node` tests of the pure modules
 //!   pages_test.mjs                   `node` tests of all pages against a mock cluster;
 //!                                    `tests/cluster/pods/console/` tests them in a browser

@@ -101,9 +101,18 @@ async function followLog(path, { container, tail = TAIL_LINES, previous = false,
   if (!signal.aborted) add(['The pod is gone, and its last lines may be missing.'], 'gap');
 }
 
+/** @type {(subject: import('./subject.js').Subject, signal: AbortSignal, attributes: object) => HTMLSelectElement} */
+export function containerChooser(subject, signal, attributes) {
+  const select = h('select', attributes);
+  // Ephemeral containers are added at the end.
+  subject.each(signal, (pod) =>
+    select.append(...containersOf(pod).slice(select.childElementCount).map(({ name }) => h('option', { value: name }, name))));
+  return select;
+}
+
 /** @type {(subject: import('./subject.js').Subject, signal: AbortSignal) => HTMLElement} The logs of a pod's containers. */
 export function logs(subject, signal) {
-  const container = h('select', { 'aria-label': 'Container', onchange: begin });
+  const container = containerChooser(subject, signal, { 'aria-label': 'Container', onchange: begin });
   const previous = h('input', { type: 'checkbox', onchange: begin });
   const times = h('input', { type: 'checkbox', onchange: begin });
   const { output, search, add } = paper('Logs');
@@ -119,9 +128,6 @@ export function logs(subject, signal) {
     followLog(`${subject.path}/log`, wanted, AbortSignal.any([signal, round.signal]), add, (error) => report(note, error));
   }
 
-  // Ephemeral containers are added at the end.
-  subject.each(signal, (pod) =>
-    container.append(...containersOf(pod).slice(container.childElementCount).map(({ name }) => h('option', { value: name }, name))));
   begin();
   return h('section', { class: 'card' },
     h('div', { class: 'row' }, h('h2', null, 'Logs'), container, h('label', null, previous, ' previous run'),

@@ -90,7 +90,7 @@ function cards(subject, signal, source) {
     details(subject, signal),
     canRollOut(subject) && rollout(subject, signal),
     facts.element,
-    subject.is('', 'Pod') && [logs(subject, signal), exec(subject.object, signal)],
+    subject.is('', 'Pod') && [logs(subject, signal), exec(subject, signal)],
     usageOf(subject, signal),
     related(subject, signal),
     eventsOf(subject, signal),

@@ -32,7 +32,8 @@ const operations = {
   revisions: () => ({ revisions: [2, 1].map((number) => ({ number, created: '2026-01-01T00:00:00Z', images: [`web:${number}`], isCurrent: number === 2 })) }),
   undo: () => ({ message: 'rolled back' }),
   show: ({ path }) => ({ yaml: `replicas: ${OBJECTS[path].spec.replicas}\n`, seen: `seen ${OBJECTS[path].spec.replicas}` }),
-  edit: ({ text }) => (text.includes('bad') ? refusal(422, 'replicas is bad') : { before: 'a\n', after: text }),
+  edit: ({ text }) => (text.includes('bad') ? refusal(422, 'replicas is bad') : { diff: `@@ -1 +1 @@\n-a\n+${text}` }),
+  history: () => ({ since: '2026-01-01T00:00:00Z', changes: [{ time: '2026-01-01T00:00:00Z', by: EVIL, undoneBy: 3, diff: '-  a: "1"\n+  a: "2"\n' }] }),
   'drain-plan': () => ({ evicted: [{ namespace: 'shop', name: 'cache', uid: 'c', losesData: true }, { namespace: 'shop', name: 'web', uid: 'w' }],
     staying: [], warnings: [], refusal: null }),
 };
@@ -40,6 +41,7 @@ const operations = {
 let intercept = () => null;
 /** The open watches of whole objects, by path and selector. */
 const objectWatches = {};
+const POD = '/api/v1/namespaces/shop/pods/web-1';
 const refusal = (status, message = 'no') => new Response(JSON.stringify({ message }), { status });
 
 const meta = (name, more) => ({ name, uid: `uid-${name}`, creationTimestamp: '2026-01-01T00:00:00Z', resourceVersion: '7', ...more });
@@ -89,10 +91,6 @@ const OBJECTS = {
     status: { observedGeneration: 2, updatedReplicas: 3, readyReplicas: 4 },
   },
   '/api/v1/namespaces/shop/configmaps/a': { metadata: meta('a', { namespace: 'shop' }) },
-  '/phalanx/v1/history/api/v1/namespaces/shop/configmaps/a': { versions: [
-    { revision: 3, time: '2026-01-01T00:00:00Z', by: '', object: { metadata: { name: 'a', resourceVersion: '3' }, data: { a: '1' }, status: 1 } },
-    { revision: 5, time: '2026-01-01T00:00:00Z', by: EVIL, object: { metadata: { name: 'a', resourceVersion: '5' }, data: { a: '2' }, status: 2 } },
-  ] },
   '/phalanx/v1/tree': { nodes: [{ node: 'n1', error: null, actors: [
     { path: 'agent/pods', state: { Restarting: { in_ms: 10 } }, uptime_ms: 0, restarts: 2, queue_len: 1, queue_max: 8, messages: 3,
       type_name: 'Pods', last_exit: { Panic: { message: EVIL, location: 'a.rs:1' } } },
@@ -176,7 +174,10 @@ function cluster(method, url, body, headers) {
   if (path.endsWith('/exec') || path.endsWith('/attach')) return { hears: shell };
   if (path.endsWith('/ephemeralcontainers')) {
     [helped] = JSON.parse(body).spec.ephemeralContainers;
-    OBJECTS['/api/v1/namespaces/shop/pods/web-1'].status.ephemeralContainerStatuses = [{ name: helped.name, state: { running: {} } }];
+    const pod = structuredClone(OBJECTS[POD]);
+    pod.spec.ephemeralContainers = [helped];
+    pod.status.ephemeralContainerStatuses = [{ name: helped.name, state: { running: {} } }];
+    objectWatches[POD].push({ type: 'MODIFIED', object: pod });
     return {};
   }
   if (parameters.includes('watch=1')) return (streams[path] = []);
@@ -467,7 +468,9 @@ const tests = {
   },
 
   async 'a pod without a shell gets a container that has one'() {
+    delete objectWatches[POD];
     go('#/object/core/pods/shop/web-1');
+    await until('a watch', () => objectWatches[POD]?.close);
     await press('Start and attach');
     assert.deepEqual(helped, { name: 'debugger-1', image: 'busybox', stdin: true, tty: true, targetContainerName: 'c' });
     const attached = '/attach?container=debugger-1&tty=true&stdout=true&stdin=true';
@@ -674,7 +677,7 @@ const tests = {
 
   async 'manifests are previewed, and applied against what the preview saw'() {
     const made = { display: 'configmap/a', group: '', plural: 'configmaps', namespace: 'default', name: 'a', action: 'created', warnings: [] };
-    operations.apply = () => ({ documents: [{ ...made, seen: 'absent', before: null, after: 'a: b' }, { error: EVIL }] });
+    operations.apply = () => ({ documents: [{ ...made, seen: 'absent', diff: '+a: b' }, { error: EVIL }] });
     go('#/apply');
     await enter(labeled('Manifests'), 'text');
     go('#/pods');

@@ -179,7 +179,8 @@ class Observer {
 for (const [property, attribute] of [['className', 'class'], ['title', 'title'], ['value', 'value']]) {
   Object.defineProperty(Element.prototype, property, {
     get() {
-      return this.attributes.get(attribute) ?? '';
+      const chosen = this.tag === 'select' && property === 'value' ? this.firstChild?.value : null;
+      return this.attributes.get(attribute) ?? chosen ?? '';
     },
     set(value) {
       this.attributes.set(attribute, String(value));

@@ -1,16 +1,37 @@
-//! What a diff shows of an object's two states. Pure.
+//! What a diff shows of an object's two states.
+
+use std::time::Duration;
 
 use phalanx_api::patch::three_way::LAST_APPLIED;
 use serde_json::Value;
+use similar::TextDiff;
 
 use crate::Error;
 use crate::text::{without_managed_fields, yaml};
 
-/// The YAML of both states, as `phalanx diff` compares it by default.
-pub fn sides(now: Option<Value>, then: Value) -> Result<(Option<String>, String), Error> {
+/// Metadata that changes with every write.
+const NOTED: [&str; 3] = ["generation", "managedFields", "resourceVersion"];
+/// After this time, a diff is still right, but longer than it has to be.
+const SEARCH_MAX: Duration = Duration::from_secs(1);
+
+/// The unified diff of both states, as `phalanx diff` compares them by default. It is empty if they are equal.
+pub fn unified(now: Option<Value>, then: Value) -> Result<String, Error> {
     let (now, then) = masked(now.map(without_note), without_note(then));
     let shown = |object: Value| yaml(&without_managed_fields(object));
-    Ok((now.map(shown).transpose()?, shown(then)?))
+    let (now, then) = (now.map(shown).transpose()?.unwrap_or_default(), shown(then)?);
+
+    Ok(TextDiff::configure().timeout(SEARCH_MAX).diff_lines(now.as_str(), then.as_str()).unified_diff().to_string())
+}
+
+/// Returns an object's desired state, without its status and server-maintained metadata.
+pub fn wanted(mut object: Value) -> Value {
+    if let Some(fields) = object.as_object_mut() {
+        fields.remove("status");
+    }
+    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
+        NOTED.iter().for_each(|field| drop(metadata.remove(*field)));
+    }
+    object
 }
 
 /// Removes the last-applied annotation, which would repeat each change and expose Secret values.

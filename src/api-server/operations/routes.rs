@@ -5,6 +5,7 @@
 mod apply;
 mod drain;
 mod edit;
+mod history;
 mod path;
 mod seen;
 mod workloads;
@@ -96,6 +97,7 @@ impl Routes {
                 let turn = Turn::take(&self.parsing).await?;
                 reply(&edit::edit(api, &turn, turn.parse(body).await?).await?)
             }
+            "history" => reply(&history::history(api, turn, turn.parse(body).await?).await?),
             "rollout" => reply(&workloads::rollout(api, turn.parse(body).await?).await?),
             "revisions" => reply(&workloads::revisions(api, turn.parse(body).await?).await?),
             "undo" => reply(&workloads::undo(api, turn.parse(body).await?).await?),

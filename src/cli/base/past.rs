@@ -6,6 +6,7 @@ use jiff::{SignedDuration, Timestamp};
 use phalanx_api::names::{ACCOUNT_TOKEN_TYPE, AUTOSCALER, HIDDEN_CURRENT};
 use phalanx_api::service::{BALANCED, BALANCED_BY, is_headless};
 use phalanx_api::volume_data::{EARLIER_BACKUPS, RESTORE, RESTORE_NODE};
+pub use phalanx_operations::diff::wanted;
 use phalanx_pods::volumes::MADE;
 use phalanx_sys::percent;
 use serde_json::{Map, Value, json};
@@ -15,8 +16,6 @@ use crate::{CliError, text};
 
 const AT: &str = "/phalanx/v1/at/";
 const HISTORY: &str = "/phalanx/v1/history";
-/// Metadata fields that the server maintains.
-const NOTED: [&str; 3] = ["managedFields", "generation", "resourceVersion"];
 
 /// Parses a revision, a timestamp or a duration before now, and returns it in the server's format.
 ///
@@ -90,17 +89,6 @@ pub fn with_current_values(mut then: Value, now: Option<&Value>) -> Value {
         }
     }
     then
-}
-
-/// Returns an object's desired state, without its status and server-maintained metadata.
-pub fn wanted(mut object: Value) -> Value {
-    if let Some(fields) = object.as_object_mut() {
-        fields.remove("status");
-    }
-    if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-        NOTED.iter().for_each(|field| drop(metadata.remove(*field)));
-    }
-    object
 }
 
 /// Returns the paths of the fields that differ. An added or removed subtree is listed once.

@@ -63,8 +63,7 @@ struct Done {
 #[derive(Serialize)]
 struct Preview {
     seen: Option<String>,
-    before: Option<String>,
-    after: String,
+    diff: String,
     /// Why the server could not try the document yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     unchecked: Option<String>,
@@ -206,15 +205,15 @@ impl Pass<'_> {
         self.earlier.add(&intent, action);
 
         let seen = Some(seen::of(&intent.resource, live.as_ref()));
-        let (before, after) = self.turn.run(move || diff::sides(live, object)).await??;
-        Ok(Done::new(intent, action, Some(Preview { seen, before, after, unchecked: None })))
+        let diff = self.turn.run(move || diff::unified(live, object)).await??;
+        Ok(Done::new(intent, action, Some(Preview { seen, diff, unchecked: None })))
     }
 
     async fn unchecked(&mut self, intent: Intent, action: Action, why: &str) -> Result<Done, Error> {
         self.earlier.add(&intent, action);
         let object = intent.object.clone();
-        let (before, after) = self.turn.run(move || diff::sides(None, object)).await??;
-        Ok(Done::new(intent, action, Some(Preview { seen: None, before, after, unchecked: Some(why.to_owned()) })))
+        let diff = self.turn.run(move || diff::unified(None, object)).await??;
+        Ok(Done::new(intent, action, Some(Preview { seen: None, diff, unchecked: Some(why.to_owned()) })))
     }
 
     fn intent(&self, document: &Document, resources: &Resources) -> Result<Intent, Error> {

@@ -32,8 +32,7 @@ pub struct Edit {
 
 #[derive(Serialize)]
 pub struct Edited {
-    before: Option<String>,
-    after: String,
+    diff: String,
 }
 
 pub async fn show(api: &dyn Api, turn: &Turn, ask: Show) -> Result<Shown, Status> {
@@ -62,8 +61,7 @@ pub async fn edit(api: &dyn Api, turn: &Turn, ask: Edit) -> Result<Edited, Statu
         wanted["metadata"]["resourceVersion"] = version(&live).into();
         match api.write("PUT", &format!("{path}{parameters}"), &wanted).await {
             Ok(object) => {
-                let (before, after) = turn.run(move || diff::sides(Some(live), object)).await??;
-                return Ok(Edited { before, after });
+                return Ok(Edited { diff: turn.run(move || diff::unified(Some(live), object)).await?? });
             }
             Err(Error::Server { code: 409, .. }) => live = api.get(&path).await?,
             Err(Error::Server { code, reason, message }) => {

@@ -132,6 +132,7 @@ async fn an_apply_survives_a_new_status_but_not_a_change_by_somebody_else() {
     let before = cluster.objects();
     let preview = cluster.apply(TEXT, Value::Null).await.unwrap()[0].take();
     assert_eq!(preview["action"], "configured");
+    assert!(preview["diff"].as_str().unwrap().contains(" spec:\n-  replicas: 1\n+  replicas: 2\n"), "{preview}");
     assert_eq!(cluster.objects(), before);
 
     cluster.set_spec(WEB, json!({"replicas": 5}));

@@ -50,6 +50,7 @@ fn console_keeps_an_open_page_current_and_scales_only_from_the_count_that_it_sho
     browser.go(WEB);
     browser.press("YAML");
     browser.press("Revisions");
+    browser.press("Earlier versions");
     browser.shows("  replicas: 1\n");
     let age = browser.until("its age", "fact('Age')");
 
@@ -57,6 +58,7 @@ fn console_keeps_an_open_page_current_and_scales_only_from_the_count_that_it_sho
     cluster.must(&["set", "image", "deployment/web", "web=nginx:2"]);
     browser.until("the new count", "control('Replicas').value === '2' && shows('  replicas: 2\\n')");
     browser.until("the new revision", "control('Roll back to 1') && fact('Images') === 'nginx:2'");
+    browser.shows("-   replicas: 1");
     browser.until("a later age", &format!("fact('Age') !== {age}"));
 
     browser.evaluate("enter(control('Replicas'), '1')");
