@@ -660,7 +660,7 @@ const tests = {
     await details.dispatch('toggle');
     await has(`ago, by ${EVIL}. To roll back: phalanx rollback -n shop configmaps/a --to 3`);
     assert.deepEqual(details.querySelectorAll('div').filter((line) => line.className === 'added').map((line) => line.textContent),
-      ['added: +     "a": "2"']);
+      ['added: +   a: "2"']);
   },
 
   async 'the logs of all pods of a workload are combined'() {
