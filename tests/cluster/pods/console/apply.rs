@@ -181,7 +181,7 @@ fn applied(cluster: &Cluster, kinds: &str) -> BTreeMap<String, Value> {
 
     let comparable = |mut object: Value| {
         let metadata = &mut object["metadata"];
-        let managers = metadata["managedFields"].as_array().expect("managers").iter();
+        let managers = metadata["managedFields"].as_array().into_iter().flatten();
         let managers = managers.filter(|entry| entry["fieldsV1"].to_string().contains(LAST_APPLIED));
         metadata["managedFields"] = managers.map(|entry| entry["manager"].clone()).collect();
         drop_chosen(&mut object);
