@@ -33,6 +33,8 @@ async function run(node, confirmed) {
   const line = h('p', { class: 'row' }, progress, h('button', { type: 'button', onclick: () => cancel.abort() }, 'Cancel the drain'));
   document.getElementById('drains').append(line);
   draining.add(node);
+  // A reload or another cluster would end the drain too.
+  addEventListener('beforeunload', (event) => event.preventDefault(), { signal: cancel.signal });
 
   try {
     for (let round = {}; ;) {
@@ -54,6 +56,7 @@ async function run(node, confirmed) {
     if (cancel.signal.aborted) notify(`The drain of ${node} was cancelled. Uncordon the node to schedule pods on it again.`);
     else notify(`The drain of ${node} failed: ${error.message}`, true);
   } finally {
+    cancel.abort();
     draining.delete(node);
     line.remove();
   }

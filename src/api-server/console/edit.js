@@ -6,6 +6,8 @@ import { folded, slot } from "./slot.js";
 
 const REREAD_MS = 60_000;
 const KINDS = { '+': 'added', '-': 'removed' };
+/** The unsaved edits by path. They may contain Secrets, so they are not stored. */
+const drafts = new Map();
 
 /** @type {(subject: import('./subject.js').Subject, signal: AbortSignal) => HTMLElement} */
 export function yaml(subject, signal) {
@@ -14,9 +16,10 @@ export function yaml(subject, signal) {
   const editing = h('div');
   let latest = null;
 
-  const edit = () => {
+  const edit = (opened = latest) => {
     shown.element.hidden = true;
-    editor(editing, path, latest, () => {
+    editor(editing, path, opened, () => {
+      drafts.delete(path);
       fill(editing);
       shown.element.hidden = false;
     });
@@ -30,10 +33,13 @@ export function yaml(subject, signal) {
   const view = h('div', null, h('div', { class: 'row' }, kind.verbs.includes('update') && act('Edit', edit), act('Copy', copy)), source);
   const target = { ...shown, show: () => shown.element.contains(view) || shown.show(view) };
 
-  return folded('YAML', signal, [shown.element, editing], (whileOpen) => subject.derive(target, REREAD_MS, whileOpen, async () => {
+  const card = folded('YAML', signal, [shown.element, editing], (whileOpen) => subject.derive(target, REREAD_MS, whileOpen, async () => {
     latest = await operate('show', { path }, whileOpen);
     text(source, latest.yaml);
   }));
+  card.open = drafts.has(path);
+  if (card.open) edit(drafts.get(path));
+  return card;
 }
 
 /** @type {(place: HTMLElement, path: string, opened: {yaml: string, seen: string}, close: () => void) => void} */
@@ -44,7 +50,10 @@ function editor(place, path, { yaml: original, seen }, close) {
     fill(result, content);
   };
   const area = h('textarea', { class: 'yaml', 'aria-label': 'YAML', spellcheck: 'false', value: original,
-    rows: Math.min(40, original.split('\n').length + 2), oninput: () => reset() });
+    rows: Math.min(40, original.split('\n').length + 2), oninput() {
+      drafts.set(path, { yaml: area.value, seen });
+      reset();
+    } });
   const send = (dryRun) => operate('edit', { path, text: area.value, seen, dryRun }).catch((error) => {
     const conflict = 'The object has changed since you opened it. Copy your changes, then cancel and edit it again.';
     reset(h('p', { class: 'trouble', role: 'alert' }, error.code === 409 ? conflict : error.message));

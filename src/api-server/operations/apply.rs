@@ -119,7 +119,7 @@ fn explained(error: Error) -> Error {
             Error::Server { code, reason, message: format!("{}; {help}", conflicts(&message)) }
         }
         Error::Server { code, reason, message } if message.contains("metadata.annotations: Too long") => {
-            let help = "`apply` stores a copy of the object in an annotation; `phalanx create -f` does not";
+            let help = "`apply` stores a copy of the object in an annotation; `phalanx apply --server-side` does not";
             Error::Server { code, reason, message: format!("{message}; {help}") }
         }
         other => other,

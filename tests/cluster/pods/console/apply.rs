@@ -107,6 +107,15 @@ fn console_apply_shows_its_diff_first_and_undoes_no_unseen_change() {
 
     assert_eq!(by_console(browser, &manifest).done, ["deployment.apps/web configured"]);
     assert_eq!(replicas(), "0");
+
+    let keys = BTreeMap::from_iter((0..400).map(|key| (format!("key{key}"), "a")));
+    let metadata = json!({"name": "long", "namespace": "kube-public"});
+    let long = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": keys});
+    browser.evaluate(&format!("enter(document.querySelector('textarea'), {})", json!(format!("{long}\n---\na: ["))));
+    browser.press("Check");
+    browser.shows("Preview: 1 created. 1 failed.");
+    browser.shows("In the namespace kube-public");
+    assert_eq!(browser.evaluate("document.documentElement.scrollHeight < 2_000"), true, "a diff scrolls in its box");
     session.assert_same_origin();
 }
 

@@ -281,6 +281,9 @@ fn console_editor_rejects_an_invalid_change_and_saves_a_valid_one() {
     browser.press("Check");
     browser.shows("spec.replicas: Invalid value: -5: must be greater than or equal to 0");
     assert_eq!(browser.evaluate("Boolean(control('Save'))"), false, "a rejected change cannot be saved");
+    browser.go("#/pods");
+    browser.until("another page", "!document.querySelector('textarea')");
+    browser.go("#/object/apps/deployments/default/web");
     browser.write("replicas: -5", "replicas: 6");
     browser.press("Check");
     browser.shows("+   replicas: 6");
