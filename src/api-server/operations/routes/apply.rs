@@ -125,7 +125,7 @@ fn read(text: &str) -> Result<Vec<Result<Document, ManifestError>>, Status> {
         "this is a Compose file, which can refer to your files and environment; run `phalanx apply -f compose.yaml`"
             .to_owned()
     } else if documents.is_empty() {
-        format!("{FILE}: contains no object to apply; paste YAML or JSON, or run `phalanx apply -f FILE`")
+        format!("{FILE}: contains no object to apply")
     } else if objects().any(|object| str_at(object, "/apiVersion").starts_with("kustomize.config.k8s.io/"))
         || !has_objects && lists_files()
     {

@@ -13,6 +13,8 @@ use super::browser::Browser;
 use crate::cluster::support::{Cluster, PHALANX, text};
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// Five random characters follow it.
+const TOKEN_VOLUME: &str = "kube-api-access-";
 /// What each cluster chooses by itself.
 const CHOSEN: [&str; 12] = [
     "batch.kubernetes.io/controller-uid",
@@ -144,6 +146,7 @@ fn samples() -> Vec<(String, String)> {
         ("a new namespace", format!("{{apiVersion: v1, kind: Namespace, metadata: {{name: shop}}}}\n---\n{secret}")),
         ("a new kind", format!("{WIDGETS}---\n{{apiVersion: shop.test/v1, kind: Widget, metadata: {{name: sign}}}}")),
         ("a broken document between good ones", format!("{}---\na: [\n---\n{}", map("before"), map("after"))),
+        ("nothing", "# later\n".to_owned()),
         ("a tab", map("tab").replace("  a: b", "\ta: b")),
         ("an unknown field", map("unknown").replace("\ndata:", "\ndate:")),
         ("an unknown kind", map("kind").replace("ConfigMap", "Configmap2")),
@@ -178,7 +181,15 @@ fn by_command(cluster: &Cluster, manifest: &str) -> Told {
 }
 
 fn difference(console: &Told, command: &Told) -> Option<String> {
-    let is_equal = console.done == command.done && console.errors.join("\n") == command.errors.join("\n");
+    // The command prints each error on one line, and may name a volume whose name each cluster chooses.
+    let errors = |told: &Told| {
+        let mut line = told.errors.join("\n").replace('\n', "; ");
+        while let Some(at) = line.find(TOKEN_VOLUME) {
+            line.drain(at..at + TOKEN_VOLUME.len() + 5);
+        }
+        line
+    };
+    let is_equal = console.done == command.done && errors(console) == errors(command);
     (!is_equal).then(|| format!("the console: {console:#?}\nthe command: {command:#?}"))
 }
 
@@ -208,7 +219,7 @@ fn drop_chosen(value: &mut Value) {
             fields.values_mut().for_each(drop_chosen);
         }
         Value::Array(items) => {
-            items.retain(|item| !text(&item["name"]).starts_with("kube-api-access-"));
+            items.retain(|item| !text(&item["name"]).starts_with(TOKEN_VOLUME));
             items.iter_mut().for_each(drop_chosen);
         }
         _ => {}
