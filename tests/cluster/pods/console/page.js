@@ -54,9 +54,10 @@ function control(name, kinds = 'a, button, input, label, summary') {
     [element.textContent.trim(), element.getAttribute('aria-label')].includes(name) && element.checkVisibility());
 }
 
-/** Focuses a control. */
+/** Focuses a control, unless it still ignores clicks because of the previous one. */
 function hold(name) {
   const element = control(name);
+  if (element?.ariaDisabled === 'true') return false;
   (element?.control ?? element)?.focus();
   return Boolean(element);
 }
