@@ -3,7 +3,6 @@
 import { chooseNamespace, get, homeNamespace, isForbidden, isNamespaceChosen, namespace, post } from "./api.js";
 import { fill, h } from "./dom.js";
 import { follow } from "./live.js";
-import { noteOf, report } from "./slot.js";
 
 const REVIEW = { apiVersion: 'authentication.k8s.io/v1', kind: 'SelfSubjectReview' };
 
@@ -43,12 +42,13 @@ export function namespaceChooser(signal, changed) {
       if (other.value.trim()) choose(other.value.trim());
       other.value = '';
     } });
-  const note = noteOf();
+  // A note beside the list would move the page.
+  const note = h('option', { class: 'stale', disabled: true, hidden: true }, 'Not current');
 
   function draw() {
     const all = [...new Set([...names, namespace()])].filter(Boolean).sort();
     // Do not disturb an open dropdown if nothing changed.
-    if (offered !== all.join()) fill(select, h('option', { value: '' }, 'All namespaces'), all.map((name) => h('option', { value: name }, name)));
+    if (offered !== all.join()) fill(select, h('option', { value: '' }, 'All namespaces'), all.map((name) => h('option', { value: name }, name)), note);
     offered = all.join();
     select.value = namespace();
   }
@@ -62,11 +62,11 @@ export function namespaceChooser(signal, changed) {
     },
     async failed(error) {
       other.hidden = !isForbidden(error);
-      report(note, other.hidden ? error : null);
+      note.hidden = !error || !other.hidden;
       if (other.hidden) return;
       names = [await (own ??= ownNamespace())];
       draw();
     },
   });
-  return h('div', { class: 'namespaces' }, select, other, note);
+  return h('div', { class: 'namespaces' }, select, other);
 }
