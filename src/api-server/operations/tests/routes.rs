@@ -43,7 +43,11 @@ impl State {
                 return self.objects.remove(path.trim_end_matches("/eviction")).ok_or_else(|| refused(404));
             }
             ("POST", _) if path.contains("/namespaces/new/") => return Err(refused(404)),
-            ("POST", _) => (format!("{path}/{}", body["metadata"]["name"].as_str().unwrap()), body),
+            ("POST", _) => {
+                let mut object = body;
+                object["metadata"]["resourceVersion"] = "created".into();
+                (format!("{path}/{}", object["metadata"]["name"].as_str().unwrap()), object)
+            }
             (method, _) => {
                 let live = self.objects.get_mut(path).unwrap();
                 if self.races > 0 {

@@ -219,11 +219,11 @@ fn the_plan_warns_about_the_only_current_copy_of_a_replicated_volume() {
         claim.volume["metadata"]["annotations"] = json!({phalanx_api::replication::RECORD: record.to_string()});
         claim.volume["spec"]["claimRef"] = json!({"namespace": "shop", "name": "db"});
 
-        let facts = cluster("s1 a1 a2").with_dead("a1").with_dead("a2").with_fresh("a3");
+        let facts = cluster("s1 a2 a4").with_dead("a2").with_dead("a4").with_fresh("a3");
         let plan = planned("s1 a3", facts, &[claim], &[]);
         plan.warnings.concat().contains("a2 may have the only current copy of shop/db")
     };
 
     assert!(warns("Alone", "s1") && !warns("Paired", "s1"));
-    assert!(warns("Paired", "a1"), "both copies are on dead machines");
+    assert!(warns("Paired", "a4"), "both copies are on dead machines");
 }
