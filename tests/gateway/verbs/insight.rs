@@ -135,7 +135,8 @@ async fn bench(line: &str, dir: &std::path::Path) -> Value {
     let mut command = Command::new(env!("CARGO_BIN_EXE_phalanx"));
     command.arg("bench").args(line.split(' ')).args(["-o", "json"]);
     command.env("TMPDIR", dir).stdin(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(WAIT, command.output()).await.expect("it ends").unwrap();
+    // `scale` starts a cluster, and then waits for each of its eight steps.
+    let output = tokio::time::timeout(10 * WAIT, command.output()).await.expect("it ends").unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
