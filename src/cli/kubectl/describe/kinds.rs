@@ -239,23 +239,7 @@ template
 Last Schedule Time: /status/lastScheduleTime <unset>
 Active Jobs: /status/active <none>";
 
-/// Returns the other resources, by plural and group, that describing this kind needs.
-pub fn others(kind: &str) -> &'static [(&'static str, &'static str)] {
-    match kind {
-        "Deployment.apps" => &[("replicasets", "apps")],
-        "ReplicaSet.apps"
-        | "ReplicationController"
-        | "StatefulSet.apps"
-        | "DaemonSet.apps"
-        | "PersistentVolumeClaim" => &[("pods", "")],
-        "Service" => &[("endpointslices", "discovery.k8s.io")],
-        "Ingress.networking.k8s.io" => &[("endpointslices", "discovery.k8s.io"), ("services", "")],
-        "Namespace" => &[("resourcequotas", ""), ("limitranges", "")],
-        _ => &[],
-    }
-}
-
-/// Describes an object, if its kind is in [`PAGES`]. `others` are the lists named by [`others`].
+/// Describes an object, if its kind is in [`PAGES`]. `others` are its [related](super::related) objects.
 pub fn page(kind: &str, object: &Value, others: &[Vec<Value>], now: Timestamp) -> Option<String> {
     let text = section(kind)?;
     let (object, mut page) = (with_cells(object, now), Page::default());
@@ -340,13 +324,8 @@ fn part(page: &mut Page, name: &str, object: &Value, others: &[Vec<Value>]) {
             let of = if spec["jobTemplate"].is_object() { &spec["jobTemplate"]["spec"] } else { spec };
             page.line(0, pod_template(&of["template"]));
         }
-        "pods" => page.field(0, "Pods Status", phases(object, other(0))),
-        "users" => {
-            let name = text::name(object);
-            let uses = |volume: &Value| volume["persistentVolumeClaim"]["claimName"] == name;
-            let users = other(0).iter().filter(|pod| list_at(pod, "/spec/volumes").iter().any(uses));
-            page.list(0, "Used By", &users.map(|pod| text::name(pod).to_owned()).collect::<Vec<_>>());
-        }
+        "pods" => page.field(0, "Pods Status", phases(other(0))),
+        "users" => page.list(0, "Used By", &other(0).iter().map(|pod| text::name(pod).to_owned()).collect::<Vec<_>>()),
         "source" => {
             page.line(0, "Source:");
             let is_source = |(field, value): &(&String, &Value)| {
@@ -367,13 +346,9 @@ fn part(page: &mut Page, name: &str, object: &Value, others: &[Vec<Value>]) {
     }
 }
 
-/// Counts an object's pods by phase.
-fn phases(object: &Value, pods: &[Value]) -> String {
-    let uid = str_at(object, "/metadata/uid");
-    let count = |phase: &str| {
-        let owners = |pod: &Value| list_at(pod, "/metadata/ownerReferences").iter().any(|o| str_at(o, "/uid") == uid);
-        pods.iter().filter(|pod| owners(pod) && str_at(pod, "/status/phase") == phase).count()
-    };
+/// Counts pods by phase.
+fn phases(pods: &[Value]) -> String {
+    let count = |phase: &str| pods.iter().filter(|pod| str_at(pod, "/status/phase") == phase).count();
     let [running, waiting, succeeded, failed] = ["Running", "Pending", "Succeeded", "Failed"].map(count);
     format!("{running} Running / {waiting} Waiting / {succeeded} Succeeded / {failed} Failed")
 }
@@ -687,9 +662,8 @@ mod tests {
     }
 
     #[test]
-    fn workloads_count_only_their_own_pods() {
-        let pod = |owner: &str, phase: &str| json!({"metadata": {"ownerReferences": [{"uid": owner}]}, "status": {"phase": phase}});
-        let pods = vec![pod("1", "Running"), pod("1", "Pending"), pod("2", "Running")];
+    fn workloads_count_their_pods_by_phase() {
+        let pods = Vec::from(["Running", "Pending"].map(|phase| json!({"status": {"phase": phase}})));
         let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web", "uid": "1"},
             "spec": {"replicas": 2, "template": {"metadata": {"labels": {"app": "web"}}}}, "status": {"replicas": 2}});
         let lines = [

@@ -7,21 +7,21 @@ mod kinds;
 mod node;
 mod page;
 mod pod;
+mod related;
 mod workload;
 
 use clap::Args;
 use jiff::Timestamp;
 use phalanx_api::kinds::in_group;
-use phalanx_api::service::SERVICE_NAME;
 use phalanx_cli_base::client::ApiClient;
-use phalanx_cli_base::error::{complain, print, remark, warn};
+use phalanx_cli_base::error::{complain, print, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{self, query};
 use phalanx_cli_base::{CliError, Global};
-use phalanx_sys::percent;
 pub use pod::pod_template;
 use serde_json::Value;
 
+use self::related::{Related, Relation};
 use crate::discovery::{Resource, Resources, selector, with_type};
 use crate::manifest::Filename;
 
@@ -93,8 +93,9 @@ pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
             }
         }
         objects.retain(|object| wanted.matches(object["metadata"]["labels"].as_object()));
+        let mut related = Related::new(&client, &resource.kind, objects.len());
         for object in objects {
-            pages.push(one(&client, resource, &object, args.show_events && !args.no_events).await?);
+            pages.push(one(&client, &mut related, resource, &object, args.show_events && !args.no_events).await?);
         }
     }
     drop(progress);
@@ -105,34 +106,20 @@ pub async fn run(args: DescribeArgs, global: &Global) -> Result<(), CliError> {
     if failed { Err(CliError::Reported) } else { Ok(()) }
 }
 
-/// Fetches the related objects that the description needs.
-async fn others(client: &ApiClient, kind: &str, object: &Value) -> Result<Vec<Vec<Value>>, CliError> {
-    let (namespace, mut labels) = (text::namespace(object), String::new());
-    let namespace = if kind == "Namespace" { text::name(object) } else { namespace };
-    if kind == "Service" {
-        labels = format!("{SERVICE_NAME}={}", text::name(object));
-    }
-    let mut others = Vec::new();
-    for (plural, group) in kinds::others(kind) {
-        let base = if group.is_empty() { "/api/v1".to_owned() } else { format!("/apis/{group}/v1") };
-        let within = format!("{base}/namespaces/{}/{plural}", percent::encode(namespace));
-        others.push(match client.get(&format!("{within}{}", query(&[("labelSelector", &labels)]))).await {
-            Ok(list) => text::list_at(&list, "/items").to_vec(),
-            // If they cannot be read, warn and show the rest.
-            Err(error @ CliError::Server { .. }) => {
-                remark(&format!("Warning: {error}"));
-                Vec::new()
-            }
-            Err(error) => return Err(error),
-        });
-    }
-    Ok(others)
-}
-
-async fn one(client: &ApiClient, resource: &Resource, object: &Value, with_events: bool) -> Result<String, CliError> {
+async fn one(
+    client: &ApiClient,
+    related: &mut Related<'_>,
+    resource: &Resource,
+    object: &Value,
+    with_events: bool,
+) -> Result<String, CliError> {
     let now = Timestamp::now();
     let kind = in_group(&resource.kind, &resource.group);
-    let others = others(client, &kind, object).await?;
+    let mut others = Vec::new();
+    for relation in Relation::all_of(&kind) {
+        others.push(related.of(object, *relation).await?);
+    }
+
     let mut page = match kind.as_str() {
         "Pod" => pod::page(object),
         "Node" => {
@@ -149,20 +136,7 @@ async fn one(client: &ApiClient, resource: &Resource, object: &Value, with_event
         _ => kinds::page(&kind, object, &others, now).unwrap_or_else(|| page::generic(object)),
     };
     if with_events && resource.kind != "Event" {
-        let fields = format!(
-            "involvedObject.kind={},involvedObject.name={},involvedObject.uid={}",
-            resource.kind,
-            text::name(object),
-            // A node's events carry either its name or its UID as the UID, depending on their source.
-            if resource.kind == "Node" { "" } else { text::str_at(object, "/metadata/uid") },
-        );
-        let fields = fields.trim_end_matches(",involvedObject.uid=");
-        let path = match text::namespace(object) {
-            "" => "/api/v1/events".to_owned(),
-            namespace => format!("/api/v1/namespaces/{}/events", percent::encode(namespace)),
-        };
-        let list = client.get(&format!("{path}{}", query(&[("fieldSelector", fields)]))).await?;
-        page.push_str(&page::events(text::list_at(&list, "/items"), now));
+        page.push_str(&page::events(&related.events(object).await?, now));
     }
     Ok(page)
 }

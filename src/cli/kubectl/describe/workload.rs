@@ -8,7 +8,7 @@ use super::pod::pod_template;
 use crate::pod::selector_text;
 use crate::rollout::REVISION;
 
-/// A Deployment's page. `sets` are the ReplicaSets of its namespace.
+/// A Deployment's page. `sets` are its ReplicaSets.
 pub fn deployment(d: &Value, sets: &[Value]) -> String {
     let mut page = Page::default();
     head(&mut page, d);
@@ -45,13 +45,9 @@ pub fn deployment(d: &Value, sets: &[Value]) -> String {
     if !conditions.is_empty() {
         table(&mut page, 0, "Conditions", conditions, "Type,Status,Reason");
     }
-    let uid = text::str_at(d, "/metadata/uid");
     let current = d["metadata"]["annotations"][REVISION].as_str();
-    let owned = sets
-        .iter()
-        .filter(|s| text::list_at(s, "/metadata/ownerReferences").iter().any(|o| text::str_at(o, "/uid") == uid));
     let (new, old): (Vec<&Value>, Vec<&Value>) =
-        owned.partition(|s| current.is_some() && s["metadata"]["annotations"][REVISION].as_str() == current);
+        sets.iter().partition(|s| current.is_some() && s["metadata"]["annotations"][REVISION].as_str() == current);
     let shown = |sets: &[&Value]| {
         let sets: Vec<String> = sets
             .iter()
