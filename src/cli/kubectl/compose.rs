@@ -6,6 +6,7 @@
 //! as obsolete only if a Compose file was given.
 
 mod build;
+mod dependencies;
 mod images;
 mod kinds;
 mod networks;
@@ -230,6 +231,7 @@ pub(crate) struct Projects {
     pub attempt: Option<Attempt>,
     /// The services that were not applied.
     failed: Vec<String>,
+    failed_waits: dependencies::FailedWaits,
     listing: Listing,
     /// The digests that each workload records, by its path.
     digests: BTreeMap<String, digests::Loaded>,
@@ -524,7 +526,7 @@ impl Projects {
             let failure = if self.failed.contains(&on.service) {
                 Some("it was not applied".to_owned())
             } else {
-                let failure = wait(self, client, other, &on, progress).await?;
+                let failure = self.wait_for(client, other, &on, progress).await?;
                 failure.map(|why| format!("{why}; {advice}"))
             };
             let Some(why) = failure else { continue };
@@ -587,37 +589,6 @@ async fn may_be_used(client: &ApiClient, copy: &Intent) -> Result<bool, CliError
         }
     }
     Ok(false)
-}
-
-/// Waits for a dependency's condition, and returns why it failed, if it did.
-async fn wait(
-    projects: &Projects,
-    client: &ApiClient,
-    other: &Intent,
-    on: &Dependency,
-    progress: &Progress,
-) -> Result<Option<String>, CliError> {
-    let pods = format!("/api/v1/namespaces/{}/pods", other.namespace);
-    let pull_grace = projects.pull_grace(&other.object);
-    let (begun, mut running) = (Instant::now(), None::<Instant>);
-    loop {
-        projects.check_release(client).await?;
-        let workload = client.get(&other.path()).await?;
-        let pods = list(client, &pods, &format!("{SERVICE}={}", other.name)).await?;
-        match on.progress(&workload, &pods, running.map_or(0, |since| since.elapsed().as_secs())) {
-            live::Progress::Met => return Ok(None),
-            live::Progress::Failed(_) if begun.elapsed() < pull_grace && pods.iter().any(live::lacks_image) => {}
-            live::Progress::Failed(why) => return Ok(Some(why)),
-            live::Progress::Running => running = running.or(Some(Instant::now())),
-            _ if begun.elapsed() > START_MAX => return Ok(Some(format!("it has not started in {START_MAX:?}"))),
-            _ => {}
-        }
-        if projects.deadline.is_some_and(|deadline| Instant::now() >= deadline) {
-            return Ok(Some("the time of --timeout is over".to_owned()));
-        }
-        progress.set(format!("Waiting for {} ({})", other.resource.display(&other.name), on.condition));
-        tokio::time::sleep(POLL).await;
-    }
 }
 
 async fn list(client: &ApiClient, path: &str, labels: &str) -> Result<Vec<Value>, CliError> {
