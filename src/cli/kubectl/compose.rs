@@ -376,12 +376,14 @@ impl Projects {
         }
         // A user who may not see other namespaces is not warned. The older Service keeps the port.
         for other in list(client, "/api/v1/services", PROJECT).await.unwrap_or_default() {
+            let Some(port) = self.wanted.iter().find_map(|new| live::shared_port(&new.object, &other)) else {
+                continue;
+            };
+
             let is_it = |it: &Intent| it.namespace == text::namespace(&other) && it.name == name(&other);
             let is_ours =
                 self.wanted.iter().chain(self.obsolete()).any(is_it) || self.superseded().any(|(old, _)| is_it(old));
-            if let Some(port) =
-                self.wanted.iter().find_map(|new| live::shared_port(&new.object, &other)).filter(|_| !is_ours)
-            {
+            if !is_ours {
                 return Err(CliError::new(format!(
                     "port {port} is already published by service/{} in the namespace {}, so nothing was changed; \
                      publish another port, or delete that Service",
