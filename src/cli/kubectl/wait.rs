@@ -129,8 +129,23 @@ impl Wanted {
     }
 }
 
-/// An awaited object: its resource, namespace, name and initial UID.
-type Awaited = (Resource, String, String, String);
+/// An object as it was first read.
+struct Awaited {
+    resource: Resource,
+    namespace: String,
+    name: String,
+    uid: String,
+    /// Whether it met the condition then, and so needs no further request.
+    is_met: bool,
+}
+
+impl Awaited {
+    fn new(resource: Resource, namespace: &str, name: &str, object: Option<&Value>, wanted: &Wanted) -> Self {
+        let uid = object.map_or("", |object| str_at(object, "/metadata/uid")).to_owned();
+        let is_met = wanted.is_met(object, &uid);
+        Self { resource, namespace: namespace.to_owned(), name: name.to_owned(), uid, is_met }
+    }
+}
 
 /// Looks up a named object. Returns `None` if it is already gone and deletion is awaited.
 async fn named(
@@ -140,16 +155,16 @@ async fn named(
     name: &str,
     wanted: &Wanted,
 ) -> Result<Option<Awaited>, CliError> {
-    let uid = match client.find(&resource.path(namespace, name)).await? {
-        Some(object) => str_at(&object, "/metadata/uid").to_owned(),
-        None if *wanted == Wanted::Create => String::new(),
+    let object = match client.find(&resource.path(namespace, name)).await? {
+        Some(object) => Some(object),
+        None if *wanted == Wanted::Create => None,
         None if *wanted == Wanted::Delete => return Ok(None),
         None => {
             let kind = resource.plural_group();
             return Err(CliError::new(format!("{kind} \"{name}\" not found; use --for=create to wait for it")));
         }
     };
-    Ok(Some((resource.clone(), namespace.to_owned(), name.to_owned(), uid)))
+    Ok(Some(Awaited::new(resource.clone(), namespace, name, object.as_ref(), wanted)))
 }
 
 /// Runs the command.
@@ -182,17 +197,18 @@ pub async fn run(args: WaitArgs, global: &Global) -> Result<(), CliError> {
         let (one, labels, fields) = (std::slice::from_ref(target), &args.selector, &args.field_selector);
         for found in select_each(&client, namespace, one, labels, fields, args.all).await? {
             let Some((resource, object)) = progress.suspend(|| outcomes.had(found))? else { continue };
-            let of = |pointer: &str| str_at(&object, pointer).to_owned();
-            waiting.push((resource, of("/metadata/namespace"), of("/metadata/name"), of("/metadata/uid")));
+            let name = text::name(&object);
+            waiting.push(Awaited::new(resource, text::namespace(&object), name, Some(&object), &args.wanted));
         }
     }
     if waiting.is_empty() && outcomes.are_good() && args.wanted != Wanted::Delete {
         return Err(CliError::new("no matching resources found"));
     }
-    for (resource, namespace, name, uid) in waiting {
+    for Awaited { resource, namespace, name, uid, is_met } in waiting {
         progress.set(format!("Waiting for {}", resource.display(&name)));
         let met = until(&client, &resource, &namespace, &name, &uid, &args.wanted);
         let outcome = match args.timeout {
+            _ if is_met => Ok(true),
             0 => {
                 let now = client.find(&resource.path(&namespace, &name)).await;
                 now.map(|now| args.wanted.is_met(now.as_ref(), &uid))
