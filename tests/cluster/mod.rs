@@ -515,6 +515,21 @@ fn a_cluster_that_lost_all_its_servers_is_restored_and_runs_its_pods_again() {
 }
 
 #[test]
+fn a_node_that_is_only_an_object_is_not_waited_for() {
+    let cluster = Cluster::with_nodes(1, 1);
+    cluster.apply("{apiVersion: v1, kind: Node, metadata: {name: ghost}}");
+    cluster.apply(
+        "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {nodeName: ghost, containers: [{name: c, image: x}]}}",
+    );
+
+    for path in ["/phalanx/v1/ports/default/pods/web", "/api/v1/nodes/ghost/proxy/stats/summary"] {
+        let refused = cluster.refused(&["get", "--raw", path]);
+        assert!(refused.contains("node ghost is not a member of the cluster"), "{path}: {refused}");
+    }
+    cluster.must(&["get", "--raw", "/api/v1/nodes/n1/proxy/stats/summary"]);
+}
+
+#[test]
 fn the_tree_shows_the_actors_of_every_node() {
     let cluster = &Cluster::up(2, 1);
     let paths = |node: usize| -> Vec<String> {

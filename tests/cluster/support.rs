@@ -56,7 +56,7 @@ impl Cluster {
         let output = self.run(args);
         assert_eq!(output.status.code(), Some(1), "{args:?} was not refused");
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
-        let is_error = |line: &&str| line.starts_with("error: ") || line.starts_with("Error from server ");
+        let is_error = |line: &&str| line.starts_with("error: ") || line.starts_with("Error from server");
         let errors: Vec<&str> = stderr.lines().filter(is_error).collect();
         assert_eq!(errors.len(), 1, "expected one error line: {stderr}");
         errors[0].to_owned()

@@ -383,12 +383,22 @@ impl View {
         Arc::new(usage)
     }
 
+    /// Fails for a Node object that no member has registered, such as a simulated one. Asking it would only time out.
+    fn require_member(&self, node: &str) -> Result<(), Status> {
+        let is_listed = || self.roster.members().borrow().iter().any(|member| member.name == node);
+        if self.transport.is_connected(node) || is_listed() {
+            return Ok(());
+        }
+        Err(Status::server_error(format!("node {node} is not a member of the cluster, so it reports nothing")))
+    }
+
     /// Sends a usage request to a node and parses the response.
     async fn measured<T: DeserializeOwned>(
         &self,
         node: &str,
         request: &impl Remote<Reply = String>,
     ) -> Result<T, Status> {
+        self.require_member(node)?;
         let asked = self.transport.ask(node, MEMBERSHIP_PATH, request, USAGE_TIMEOUT);
         let text = with_liveness_check(&self.transport, node, async { asked.await.map_err(|e| unreachable(node, &e)) })
             .await?;
@@ -580,16 +590,19 @@ impl NodeAccess for View {
     }
 
     async fn pod_ports(&self, node: &str, uid: &str, ports: BTreeSet<(Protocol, u16)>) -> Result<PodPorts, Status> {
+        self.require_member(node)?;
         PortsRequest::Pod { uid: uid.to_owned(), ports }.ask(&self.transport, node).await
     }
 
     async fn failed_binds(&self, node: &str, namespace: &str, name: &str) -> Result<Vec<FailedBind>, Status> {
+        self.require_member(node)?;
         PortsRequest::Service { namespace: namespace.to_owned(), name: name.to_owned() }
             .ask(&self.transport, node)
             .await
     }
 
     async fn figures(&self, node: &str) -> Result<String, Status> {
+        self.require_member(node)?;
         metrics::fetch(&self.transport, node, USAGE_TIMEOUT).await.map_err(|error| unreachable(node, &error))
     }
 
