@@ -135,7 +135,7 @@ struct Awaited {
     namespace: String,
     name: String,
     uid: String,
-    /// Whether it met the condition then, and so needs no further request.
+    /// Whether it met the condition then.
     is_met: bool,
 }
 
@@ -204,11 +204,14 @@ pub async fn run(args: WaitArgs, global: &Global) -> Result<(), CliError> {
     if waiting.is_empty() && outcomes.are_good() && args.wanted != Wanted::Delete {
         return Err(CliError::new("no matching resources found"));
     }
+    // After a wait for one object, what was read of the later ones is outdated.
+    let mut is_met_so_far = true;
     for Awaited { resource, namespace, name, uid, is_met } in waiting {
+        is_met_so_far &= is_met;
         progress.set(format!("Waiting for {}", resource.display(&name)));
         let met = until(&client, &resource, &namespace, &name, &uid, &args.wanted);
         let outcome = match args.timeout {
-            _ if is_met => Ok(true),
+            _ if is_met_so_far => Ok(true),
             0 => {
                 let now = client.find(&resource.path(&namespace, &name)).await;
                 now.map(|now| args.wanted.is_met(now.as_ref(), &uid))
