@@ -194,14 +194,13 @@ pub fn eventually(what: &str, check: impl AsyncFnMut() -> bool) -> impl Future<O
 
 /// Returns whether a connection failed because of a certificate. Under load, connections may fail for other reasons.
 pub fn is_of_certificates(event: &PeerEvent) -> bool {
-    matches!(
-        event,
+    match event {
         PeerEvent::Refused { reason: Refusal::Tls(_), .. }
-            | PeerEvent::Down {
-                reason: LossReason::Untrusted(_) | LossReason::Revoked | LossReason::ClosedByPeer(_),
-                ..
-            }
-    )
+        | PeerEvent::Down { reason: LossReason::Untrusted(_) | LossReason::Revoked, .. } => true,
+        // A peer whose idle timeout has passed first answers with a stateless reset, like one that has restarted.
+        PeerEvent::Down { reason: LossReason::ClosedByPeer(why), .. } => why != "restarted",
+        _ => false,
+    }
 }
 
 pub async fn token(server: &Member, role: TokenRole, days: u64) -> String {
