@@ -195,13 +195,16 @@ pub fn is_closed(status: &Status) -> bool {
     status.message == StoreError::Closed.to_string()
 }
 
+/// The selectable fields that name another object, and so are stored as strings.
+const NAMING_FIELDS: [&str; 3] = ["spec.nodeName", "involvedObject.name", "involvedObject.uid"];
+
 /// A cheap pre-filter on the key and the raw text: returns false if the object cannot match the field selector. It
-/// avoids decoding ten thousand objects to find one by name, or to find one node's pods, as many agents do on every
-/// node.
+/// avoids decoding ten thousand objects to find one by name, one object's events, or one node's pods, as many agents
+/// do on every node.
 pub fn may_be_selected(kind: &Kind, field: &FieldSelector, kv: &KeyValue) -> bool {
     let is_named = field.required("metadata.name").is_none_or(|name| kv.key.rsplit('/').next() == Some(name));
-    let node = field.required("spec.nodeName").filter(|_| kind.is_served_as_stored());
-    is_named && node.is_none_or(|node| stored::may_say(&kv.value, node))
+    let mut names = NAMING_FIELDS.iter().filter_map(|name| field.required(name));
+    is_named && (!kind.is_served_as_stored() || names.all(|name| stored::may_say(&kv.value, name)))
 }
 
 /// The key prefix for all objects of `kind`, or for those in one namespace.
@@ -302,6 +305,26 @@ mod tests {
             let value = encode(pods, &json!({"metadata": {"name": "a"}, "spec": {"nodeName": node}})).expect("encoded");
             let kv = KeyValue { key: "/a".into(), value, create_revision: 1, mod_revision: 1, version: 1 };
             assert_eq!(may_be_selected(pods, &field, &kv), may_be, "{selector} {node}");
+        }
+    }
+
+    #[test]
+    fn filtering_events_by_their_object_skips_decoding_others() {
+        let kinds = Kinds::builtin();
+        let events = kinds.by_kind("", "v1", "Event").expect("a kind");
+        let event = json!({"metadata": {"name": "a"}, "involvedObject": {"name": "web", "uid": "u-1"}});
+        let value = encode(events, &event).expect("encoded");
+        let kv = KeyValue { key: "/a".into(), value, create_revision: 1, mod_revision: 1, version: 1 };
+
+        for (selector, may_be) in [
+            ("involvedObject.name=web,involvedObject.uid=u-1", true),
+            ("involvedObject.name=web,involvedObject.uid=u-2", false),
+            ("involvedObject.name=we", false),
+            ("involvedObject.name!=db", true),
+            ("involvedObject.uid=", true),
+        ] {
+            let field = FieldSelector::parse(events, selector).expect("one");
+            assert_eq!(may_be_selected(events, &field, &kv), may_be, "{selector}");
         }
     }
 
