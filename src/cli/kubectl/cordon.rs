@@ -6,10 +6,11 @@ use phalanx_cli_base::error::println;
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::discovery::{Resources, select};
-use crate::outcome::Trial;
+use crate::discovery::{Resource, Resources, select};
+use crate::outcome::{Outcomes, Trial};
+use crate::together;
 
 /// Arguments of `phalanx cordon` and `phalanx uncordon`.
 #[derive(Args, Clone, Debug)]
@@ -41,17 +42,25 @@ pub async fn run(args: CordonArgs, on: bool, global: &Global) -> Result<(), CliE
     words.extend(args.nodes.iter().map(name));
     let targets = Resources::discover(&client).await?.targets(&words)?;
     let done = if on { "cordoned" } else { "uncordoned" };
-    for (resource, node) in select(&client, &targets, &args.selector, "", false).await? {
+
+    let found = select(&client, &targets, &args.selector, "", false).await?;
+    let work = async |(resource, node): (Resource, Value)| {
         let name = text::name(&node);
-        let line = if node["spec"]["unschedulable"].as_bool().unwrap_or(false) == on {
-            format!("node/{name} already {done}")
-        } else {
-            let wanted = if on { json!(true) } else { json!(null) };
-            let patch = json!({"spec": {"unschedulable": wanted}});
-            args.trial.patch(&client, &resource.path("", name), &node, (MERGE_PATCH, &patch), "cordon").await?;
-            format!("node/{name} {done}{}", args.trial.dry_run.remark())
-        };
-        progress.suspend(|| println(&line))?;
-    }
-    Ok(())
+        if node["spec"]["unschedulable"].as_bool().unwrap_or(false) == on {
+            return Ok(format!("node/{name} already {done}"));
+        }
+        let patch = json!({"spec": {"unschedulable": on.then_some(true)}});
+        args.trial.patch(&client, &resource.path("", name), &node, (MERGE_PATCH, &patch), "cordon").await?;
+        Ok(format!("node/{name} {done}{}", args.trial.dry_run.remark()))
+    };
+
+    let mut outcomes = Outcomes::new(args.trial, global.output());
+    together::run(found, together::always, work, |changed| {
+        progress.suspend(|| match changed {
+            Ok(line) => println(&line),
+            Err(error) => outcomes.failed(error),
+        })
+    })
+    .await?;
+    outcomes.end()
 }

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 use crate::compose::Projects;
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename, Intent};
-use crate::raw;
+use crate::{raw, together};
 
 /// The flags that conflict with `--raw`.
 const UNKNOWN_TO_RAW: [&str; 11] = [
@@ -210,31 +210,38 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         warn("No resources found");
     }
     let options = options(&args);
-    let mut going = Vec::new();
-    for d in selected {
+    let work = async |d: Selected| {
         if args.dry_run == DryRun::Client {
-            progress.suspend(|| println(&line(&d, &args, global.output())))?;
-            continue;
+            return Ok((d, Value::Null));
         }
         let mut options = options.clone();
         // The next `apply` must not find a pod that still writes to a volume.
         if args.cascade == Cascade::Background && projects.runs(&d.resource, &d.namespace, &d.name) {
             options["propagationPolicy"] = "Foreground".into();
         }
-        match client.delete(&d.resource.path(&d.namespace, &d.name), &options).await {
-            Ok(answer) => {
-                progress.suspend(|| println(&line(&d, &args, global.output())))?;
+        client.delete(&d.resource.path(&d.namespace, &d.name), &options).await.map(|answer| (d, answer))
+    };
+
+    let mut going = Vec::new();
+    let report = |deleted: Result<(Selected, Value), CliError>| match deleted {
+        Ok((d, answer)) => {
+            progress.suspend(|| println(&line(&d, &args, global.output())))?;
+            if !is_gone(&answer) {
                 going.push((d, uid(&answer)));
             }
-            // An object found by a selector may already be gone.
-            Err(error) if error.is_not_found() && (args.ignore_not_found || args.selects()) => {}
-            Err(error @ CliError::Server { .. }) => {
-                progress.suspend(|| complain(&error));
-                failed = true;
-            }
-            Err(error) => return Err(error),
+            Ok(())
         }
-    }
+        // An object found by a selector may already be gone.
+        Err(error) if error.is_not_found() && (args.ignore_not_found || args.selects()) => Ok(()),
+        Err(error @ CliError::Server { .. }) => {
+            progress.suspend(|| complain(&error));
+            failed = true;
+            Ok(())
+        }
+        Err(error) => Err(error),
+    };
+    together::run(selected, |one, other| one.resource == other.resource, work, report).await?;
+
     if args.wait && !args.force && args.dry_run == DryRun::None {
         let all = async {
             for (d, uid) in &going {
@@ -341,6 +348,12 @@ fn uid(answer: &Value) -> Option<String> {
     answer.pointer("/metadata/uid").or(answer.pointer("/details/uid"))?.as_str().map(str::to_owned)
 }
 
+/// Whether the response to a deletion confirms that nothing is left to wait for. A `Status` without the UID does not:
+/// an aggregated API may send one when it has only begun.
+fn is_gone(answer: &Value) -> bool {
+    answer["kind"] == "Status" && answer["status"] == "Success" && answer["details"]["uid"].is_string()
+}
+
 /// Deletes an object with these `DeleteOptions` and waits until it is gone. A missing object is not an error.
 pub(crate) async fn remove(client: &ApiClient, intent: &Intent, options: &Value) -> Result<(), CliError> {
     let (resource, namespace, name) = (intent.resource.clone(), intent.namespace.clone(), intent.name.clone());
@@ -392,6 +405,13 @@ mod tests {
             crate::tests::Command::Delete(args) => args,
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn only_a_status_with_the_uid_confirms_a_deletion() {
+        assert!(is_gone(&json!({"kind": "Status", "status": "Success", "details": {"name": "web", "uid": "u"}})));
+        assert!(!is_gone(&json!({"kind": "Status", "status": "Success"})));
+        assert!(!is_gone(&json!({"kind": "Pod", "metadata": {"name": "web", "uid": "u"}})));
     }
 
     #[test]

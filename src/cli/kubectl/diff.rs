@@ -17,11 +17,12 @@ use serde_json::Value;
 use crate::apply::{self, ApplyArgs};
 use crate::delete::Cascade;
 use crate::discovery::Resources;
-use crate::manifest::{Chosen, DryRun, Intent, Validation};
+use crate::manifest::{Chosen, Document, DryRun, Intent, ManifestError, Validation};
 use crate::outcome::{Outcomes, Trial};
 use crate::prune;
 use crate::replace::Removal;
 use crate::rollback::{Hidden, everything, objects};
+use crate::together;
 
 /// Exit code on failure, since 1 means that there are differences.
 const EXIT_FAILED: u8 = 2;
@@ -127,30 +128,32 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
         validation: Validation::default(),
     };
     let mut outcomes = Outcomes::new(Trial { dry_run: DryRun::Server, ..Trial::default() }, global.output());
-    let mut kept = Vec::new();
-    for document in documents {
-        let compared = async {
-            let document = document.map_err(CliError::new)?;
-            let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
-            let intent = projects.adapt(intent);
-            let now = client.find(&intent.path()).await?;
-            let then = match now.clone() {
-                Some(now) if projects.keeps(&now, &intent.object) => now,
-                _ if projects.reruns(&intent) => intent.object.clone(),
-                _ => apply::applied(&client, &intent, &document.place, &applied).await?.0,
-            };
-            kept.push(intent);
-            let name = file_name(&then);
-            let (now, then) = hidden(now.map(without_note), without_note(then));
-            if let Some(now) = now {
-                write(live.path(), &name, own(now))?;
-            }
-            write(merged.path(), &name, own(then))
+    let work = async |document: Result<Document, ManifestError>| {
+        let document = document.map_err(CliError::new)?;
+        let intent = Intent::of(&document, &resources, global.namespace.as_deref(), &client.namespace)?;
+        let intent = projects.adapt(intent);
+        let now = client.find(&intent.path()).await?;
+        let then = match now.clone() {
+            Some(now) if projects.keeps(&now, &intent.object) => now,
+            _ if projects.reruns(&intent) => intent.object.clone(),
+            _ => apply::applied(&client, &intent, &document.place, &applied).await?.0,
         };
-        if let Err(error) = compared.await {
-            outcomes.failed(error)?;
+        Ok((intent, now, then))
+    };
+
+    let mut kept = Vec::new();
+    together::run(documents, together::always, work, |compared| {
+        let Some((intent, now, then)) = outcomes.had(compared)? else { return Ok(()) };
+        kept.push(intent);
+        let name = file_name(&then);
+        let (now, then) = hidden(now.map(without_note), without_note(then));
+        if let Some(now) = now {
+            write(live.path(), &name, own(now))?;
         }
-    }
+        write(merged.path(), &name, own(then))
+    })
+    .await?;
+
     // After a failure, an object that was not compared would look like one to prune.
     if args.prune && outcomes.are_good() {
         for (_, object) in prune::left_over(&client, &resources, &kept, &applied, global).await? {

@@ -8,9 +8,10 @@ use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global};
 use serde_json::{Map, Value, json};
 
-use crate::discovery::{Resources, select_each};
+use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
+use crate::together;
 
 /// Arguments of `phalanx label`.
 #[derive(Args, Clone, Debug)]
@@ -113,40 +114,44 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
             found.len()
         )));
     }
-    let mut outcomes = Outcomes::new(args.trial, global.output());
-    for found in found {
-        let Some((resource, object)) = progress.suspend(|| outcomes.had(found))? else { continue };
+
+    let work = async |found: Result<(Resource, Value), CliError>| {
+        let (resource, object) = found?;
         let display = resource.display(text::name(&object));
         let missing = changes.iter().filter(|(key, value)| value.is_none() && object["metadata"][field][key].is_null());
         for (key, _) in missing {
             progress.suspend(|| warn(&format!("{} \"{key}\" not found.", field.trim_end_matches('s'))));
         }
-        let changed = match change(&object["metadata"][field], &changes, args.overwrite) {
-            Err(why) => Err(CliError::new(format!("{display}: {why}"))),
-            Ok(None) => Ok((object, format!("not {set}"))),
-            Ok(Some(patch)) => {
-                let done = if patch.values().all(Value::is_null) { removed } else { set };
-                let mut body = json!({"metadata": {field: patch}});
-                if let Some(version) = &args.resource_version {
-                    body["metadata"]["resourceVersion"] = version.as_str().into();
-                }
-                let path = resource.path_of(&object);
-                let patch = (MERGE_PATCH, &body);
-                let after = args.trial.patch_by(client.as_ref(), &path, &object, patch, "label").await;
-                after.map(|after| (after, done.to_owned()))
-            }
+
+        let patch = change(&object["metadata"][field], &changes, args.overwrite);
+        let Some(patch) = patch.map_err(|why| CliError::new(format!("{display}: {why}")))? else {
+            return Ok((resource, object, format!("not {set}")));
         };
+        let done = if patch.values().all(Value::is_null) { removed } else { set };
+        let mut body = json!({"metadata": {field: patch}});
+        if let Some(version) = &args.resource_version {
+            body["metadata"]["resourceVersion"] = version.as_str().into();
+        }
+
+        let path = resource.path_of(&object);
+        let after = args.trial.patch_by(client.as_ref(), &path, &object, (MERGE_PATCH, &body), "label").await?;
+        Ok((resource, after, done.to_owned()))
+    };
+
+    let mut outcomes = Outcomes::new(args.trial, global.output());
+    together::run(found, together::of_one_kind, work, |changed| {
         progress.suspend(|| match changed {
-            Ok((after, _)) if args.list => {
+            Ok((resource, after, _)) if args.list => {
                 // For a single object, scripts expect only the pairs.
-                let head = (!is_one).then(|| format!("# {display}"));
+                let head = (!is_one).then(|| format!("# {}", resource.display(text::name(&after))));
                 let lines = head.into_iter().chain(text::pairs(&after["metadata"][field], "="));
                 print(&lines.map(|line| format!("{line}\n")).collect::<String>())
             }
-            Ok((after, done)) => outcomes.done(&resource, after, &done),
+            Ok((resource, after, done)) => outcomes.done(&resource, after, &done),
             Err(error) => outcomes.failed(error),
-        })?;
-    }
+        })
+    })
+    .await?;
     outcomes.end()
 }
 

@@ -55,6 +55,7 @@ pub mod taint;
 pub mod takeover;
 #[cfg(test)]
 mod tests;
+mod together;
 pub mod top;
 pub mod version;
 pub mod wait;

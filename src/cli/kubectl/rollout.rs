@@ -23,6 +23,7 @@ use status::status_of;
 use crate::discovery::{Resource, Resources, select_each, with_type};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
+use crate::together;
 
 /// How often `status` looks for crashed pods.
 const TROUBLE_POLL: Duration = Duration::from_millis(500);
@@ -152,16 +153,19 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
     if found.is_empty() {
         return Err(CliError::new(format!("no matching resources found in {} namespace", client.namespace)));
     }
+
+    let work = async |found: Result<(Resource, Value), CliError>| {
+        let (resource, object) = found?;
+        one(&client, &resource, &object, &args.command, global, &progress).await
+    };
+    let prints_meanwhile = matches!(args.command, RolloutCommand::Status { .. });
+    let are_alike = |one: &_, other: &_| !prints_meanwhile && together::of_one_kind(one, other);
+
     let mut outcomes = Outcomes::new(Trial::default(), global.output());
-    for found in found {
-        let done = match found {
-            Ok((resource, object)) => one(&client, &resource, &object, &args.command, global, &progress).await,
-            Err(error) => Err(error),
-        };
-        if let Err(error) = done {
-            progress.suspend(|| outcomes.failed(error))?;
-        }
-    }
+    together::run(found, are_alike, work, |done| {
+        progress.suspend(|| done.and_then(|text| print(&text)).or_else(|error| outcomes.failed(error)))
+    })
+    .await?;
     outcomes.end()
 }
 
@@ -185,7 +189,7 @@ pub(crate) async fn with_types(client: &ApiClient, resources: &Resources, words:
     typed
 }
 
-/// Runs the subcommand on one workload and prints the result.
+/// Runs the subcommand on one workload, and returns the text to print.
 async fn one(
     client: &ApiClient,
     resource: &Resource,
@@ -193,7 +197,7 @@ async fn one(
     command: &RolloutCommand,
     global: &Global,
     progress: &Progress,
-) -> Result<(), CliError> {
+) -> Result<String, CliError> {
     let path = resource.path(&client.namespace, text::name(object));
     let done = |verb: &str| format!("{} {verb}", resource.display(text::name(object)));
     let patched = async |trial: &Trial, media_type: &str, patch: Value, verb: &str| {
@@ -209,15 +213,13 @@ async fn one(
                 }
             };
             let late = |s: u64| Err(CliError::new(format!("timed out after {s} s waiting for the rollout")));
-            return match *timeout {
-                0 => follow.await,
-                s => tokio::time::timeout(Duration::from_secs(s), follow).await.unwrap_or_else(|_| late(s)),
-            };
+            match *timeout {
+                0 => follow.await?,
+                s => tokio::time::timeout(Duration::from_secs(s), follow).await.unwrap_or_else(|_| late(s))?,
+            }
+            return Ok(String::new());
         }
-        RolloutCommand::History { revision, .. } => {
-            let text = history(client, resource, object, *revision, global).await?;
-            return progress.suspend(|| print(&text));
-        }
+        RolloutCommand::History { revision, .. } => return history(client, resource, object, *revision, global).await,
         RolloutCommand::Undo { to_revision, trial, .. } => {
             let verb = undo(client, &path, object, *to_revision, *trial).await?;
             done(&format!("{verb}{}", trial.dry_run.remark()))
@@ -239,7 +241,7 @@ async fn one(
             patched(trial, MERGE_PATCH, json!({"spec": {"paused": null}}), "resumed").await?
         }
     };
-    progress.suspend(|| println(&line))
+    Ok(line + "\n")
 }
 
 /// Checks that a Deployment is at the given revision, if there is one.

@@ -8,11 +8,12 @@ use phalanx_cli_base::error::{println, warn};
 use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text;
 use phalanx_cli_base::{CliError, Global};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename};
 use crate::outcome::{Outcomes, Trial};
+use crate::together;
 
 /// Polling interval for the replica count. The subresource cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -79,17 +80,21 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
         // kubectl fails here, but existing scripts rely on success, as with `delete` and `rollback`.
         progress.suspend(|| warn("No resources found to scale"));
     }
+
+    let work = async |found: Result<(Resource, Value), CliError>| {
+        let (resource, object) = found?;
+        one(&client, &resource, text::name(&object), &args).await
+    };
     let mut outcomes = Outcomes::new(args.trial, global.output());
-    for found in found {
-        let scaled = match found {
-            Ok((resource, object)) => one(&client, &resource, text::name(&object), &args).await,
-            Err(error) => Err(error),
-        };
+    // With `--timeout`, one workload is scaled before the next begins, as in kubectl.
+    let are_alike = |one: &_, other: &_| args.timeout == 0 && together::of_one_kind(one, other);
+    together::run(found, are_alike, work, |scaled| {
         progress.suspend(|| match scaled {
             Ok(display) => println(&format!("{display} scaled{}", args.trial.dry_run.remark())),
             Err(error) => outcomes.failed(error),
-        })?;
-    }
+        })
+    })
+    .await?;
     outcomes.end()
 }
 

@@ -15,6 +15,7 @@ use crate::create::rights::Subjects;
 use crate::discovery::{Resource, Resources, select, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial, order_after, pod_spec_path, within};
+use crate::together;
 
 /// Arguments of `phalanx set`.
 #[derive(Args, Clone, Debug)]
@@ -263,26 +264,29 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
         }
     };
     let client = server.as_ref().map(|(client, _)| client);
-    for found in found {
-        let Some((resource, object)) = outcomes.had(found)? else { continue };
-        if let Change::List(containers, resolves) = &change {
-            let resolver = client.filter(|_| *resolves);
-            if let Err(error) = print_environment(&resource, &object, containers, resolver).await {
-                outcomes.failed(error)?;
-            }
-            continue;
+    if let Change::List(containers, resolves) = &change {
+        for found in found {
+            let Some((resource, object)) = outcomes.had(found)? else { continue };
+            outcomes.had(print_environment(&resource, &object, containers, client.filter(|_| *resolves)).await)?;
+        }
+        return outcomes.end();
+    }
+
+    let work = async |found: Result<(Resource, Value), CliError>| {
+        let (resource, object) = found?;
+        if !overwrites {
+            check_new(&object, &change)?;
         }
         let path = resource.path_of(&object);
-        let checked = if overwrites { Ok(()) } else { check_new(&object, &change) };
-        let after = match checked.and_then(|()| patch(&object, &change)) {
-            Ok(patch) => place.trial.patch_by(client, &path, &object, (STRATEGIC_PATCH, &patch), "set").await,
-            Err(error) => Err(error),
-        };
-        match after {
-            Ok(after) => outcomes.done(&resource, after, done)?,
-            Err(error) => outcomes.failed(error)?,
-        }
-    }
+        let patch = patch(&object, &change)?;
+        let after = place.trial.patch_by(client, &path, &object, (STRATEGIC_PATCH, &patch), "set").await?;
+        Ok((resource, after))
+    };
+    together::run(found, together::of_one_kind, work, |changed| match changed {
+        Ok((resource, after)) => outcomes.done(&resource, after, done),
+        Err(error) => outcomes.failed(error),
+    })
+    .await?;
     outcomes.end()
 }
 

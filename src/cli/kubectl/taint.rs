@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::discovery::{Resource, Resources, select_each};
 use crate::outcome::{Outcomes, Trial};
+use crate::together;
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// Maximum number of attempts when an update conflicts.
@@ -56,24 +57,25 @@ pub async fn run(args: TaintArgs, global: &Global) -> Result<(), CliError> {
     if targets.iter().any(|target| target.resource.kind != "Node") {
         return Err(CliError::new("only nodes have taints: phalanx taint node NAME KEY=VALUE:EFFECT"));
     }
+    let removes = changes.iter().filter(|change| matches!(change, Change::Remove(..))).count();
+    let done = match removes {
+        0 => "tainted",
+        all if all == changes.len() => "untainted",
+        _ => "modified",
+    };
+
+    let found = select_each(&client, None, &targets, &args.selector, "", args.all).await?;
+    let work = async |found: Result<(Resource, Value), CliError>| {
+        let (resource, node) = found?;
+        tainted(&client, &resource, node, &changes, &args).await.map(|after| (resource, after))
+    };
+
     let mut outcomes = Outcomes::new(args.trial, global.output());
-    for found in select_each(&client, None, &targets, &args.selector, "", args.all).await? {
-        let Some((resource, node)) = outcomes.had(found)? else { continue };
-        let after = match tainted(&client, &resource, node, &changes, &args).await {
-            Ok(after) => after,
-            Err(error) => {
-                outcomes.failed(error)?;
-                continue;
-            }
-        };
-        let removes = changes.iter().filter(|change| matches!(change, Change::Remove(..))).count();
-        let done = match removes {
-            0 => "tainted",
-            all if all == changes.len() => "untainted",
-            _ => "modified",
-        };
-        outcomes.done(&resource, after, done)?;
-    }
+    together::run(found, together::of_one_kind, work, |changed| match changed {
+        Ok((resource, after)) => outcomes.done(&resource, after, done),
+        Err(error) => outcomes.failed(error),
+    })
+    .await?;
     outcomes.end()
 }
 
