@@ -39,7 +39,7 @@ const PARTS: [Part; 24] = [
     Part { name: "machines", about: "installing and upgrading under systemd", run: trials::programs },
     Part { name: "production", about: "the production guide, disasters and 300 releases", run: trials::programs },
     Part { name: "dist", about: "the release files", run: builds::dist },
-    Part { name: "costs", about: "the costs of a request and of ordinary workloads", run: trials::costs },
+    Part { name: "costs", about: "the costs of a request, of workloads and of each command", run: trials::costs },
     Part { name: "wireguard", about: "encrypted pod traffic in a virtual machine", run: trials::wireguard },
     Part { name: "replicated", about: "replicated volumes in virtual machines that fail", run: trials::replicated },
     Part { name: "debian", about: "the Debian package in a virtual machine", run: trials::debian },

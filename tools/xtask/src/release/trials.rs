@@ -101,13 +101,15 @@ pub fn costs(check: &mut Check) -> Result {
         ("mkfs.ext4", "e2fsprogs"),
         ("perf", "linux-perf"),
         ("python3", "python3"),
+        ("restic", "restic"),
         ("strace", "strace"),
         ("valgrind", "valgrind"),
     ])?;
     let binary = check.native_binary()?;
 
-    for (name, script) in [("requests", "benches/costs/run"), ("workloads", "benches/workloads/run")] {
-        check.report.step(name, || run(Command::new(root().join(script)).arg("--phalanx").arg(&binary)));
+    for (name, directory) in [("requests", "costs"), ("workloads", "workloads"), ("interfaces", "interfaces")] {
+        let script = root().join("benches").join(directory).join("run");
+        check.report.step(name, || run(Command::new(&script).arg("--phalanx").arg(&binary)));
     }
     Ok(())
 }
