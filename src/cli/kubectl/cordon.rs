@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::discovery::{Resource, Resources, select};
 use crate::outcome::{Outcomes, Trial};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// Arguments of `phalanx cordon` and `phalanx uncordon`.
 #[derive(Args, Clone, Debug)]
@@ -55,7 +55,7 @@ pub async fn run(args: CordonArgs, on: bool, global: &Global) -> Result<(), CliE
     };
 
     let mut outcomes = Outcomes::new(args.trial, global.output());
-    together::run(found, together::always, work, |changed| {
+    together::run(found, Pace::of(&targets), work, |changed| {
         progress.suspend(|| match changed {
             Ok(line) => println(&line),
             Err(error) => outcomes.failed(error),

@@ -14,7 +14,8 @@ use serde_json::{Value, json};
 use crate::compose::Projects;
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename, Intent};
-use crate::{raw, together};
+use crate::raw;
+use crate::together::{self, Pace};
 
 /// The flags that conflict with `--raw`.
 const UNKNOWN_TO_RAW: [&str; 11] = [
@@ -137,6 +138,12 @@ struct Selected {
     name: String,
 }
 
+impl together::Item for Selected {
+    fn object(&self) -> Option<(&Resource, &str)> {
+        Some((&self.resource, &self.name))
+    }
+}
+
 /// Runs the command.
 pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     if let Some(path) = &args.raw {
@@ -240,7 +247,8 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
         }
         Err(error) => Err(error),
     };
-    together::run(selected, |one, other| one.resource == other.resource, work, report).await?;
+    let pace = if args.selects() && !args.what.is_empty() { Pace::Batches } else { Pace::OneByOne };
+    together::run(selected, pace, work, report).await?;
 
     if args.wait && !args.force && args.dry_run == DryRun::None {
         let all = async {

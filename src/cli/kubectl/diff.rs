@@ -16,13 +16,13 @@ use serde_json::Value;
 
 use crate::apply::{self, ApplyArgs};
 use crate::delete::Cascade;
-use crate::discovery::Resources;
+use crate::discovery::{Resource, Resources};
 use crate::manifest::{Chosen, Document, DryRun, Intent, ManifestError, Validation};
 use crate::outcome::{Outcomes, Trial};
 use crate::prune;
 use crate::replace::Removal;
 use crate::rollback::{Hidden, everything, objects};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// Exit code on failure, since 1 means that there are differences.
 const EXIT_FAILED: u8 = 2;
@@ -142,7 +142,8 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     };
 
     let mut kept = Vec::new();
-    together::run(documents, together::always, work, |compared| {
+    // Dry runs change nothing, so their order does not matter.
+    together::run(documents, Pace::Batches, work, |compared| {
         let Some((intent, now, then)) = outcomes.had(compared)? else { return Ok(()) };
         kept.push(intent);
         let name = file_name(&then);
@@ -162,6 +163,12 @@ async fn differ(args: DiffArgs, global: &Global) -> Result<bool, CliError> {
     }
     let differs = compare(live.path(), merged.path()).await?;
     outcomes.end().map(|()| differs)
+}
+
+impl together::Item for Document {
+    fn object(&self) -> Option<(&Resource, &str)> {
+        None
+    }
 }
 
 /// Shows what has changed since a moment.

@@ -11,7 +11,7 @@ use serde_json::{Map, Value, json};
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// Arguments of `phalanx label`.
 #[derive(Args, Clone, Debug)]
@@ -91,11 +91,11 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
         return Err(CliError::new("nothing to change: specify KEY=VALUE to set or KEY- to remove"));
     }
     let progress = Progress::start("Changing");
-    let (client, found, is_one) = match args.local {
+    let (client, found, is_one, pace) = match args.local {
         true => {
             let found = args.files.local(&what)?;
             let is_one = found.len() == 1;
-            (None, found, is_one)
+            (None, found, is_one, Pace::OneByOne)
         }
         false => {
             let mut client = ApiClient::connect(global).await?;
@@ -105,7 +105,7 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
             // Listing changes nothing, so it does not need `--all`.
             let all = args.all || (changes.is_empty() && targets.iter().all(|target| target.names.is_empty()));
             let found = select_each(&client, namespace, &targets, &args.selector, &args.field_selector, all).await?;
-            (Some(client), found, matches!(targets.as_slice(), [one] if one.names.len() == 1))
+            (Some(client), found, matches!(targets.as_slice(), [one] if one.names.len() == 1), Pace::of(&targets))
         }
     };
     if args.resource_version.is_some() && found.len() > 1 {
@@ -119,13 +119,11 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
         let (resource, object) = found?;
         let display = resource.display(text::name(&object));
         let missing = changes.iter().filter(|(key, value)| value.is_none() && object["metadata"][field][key].is_null());
-        for (key, _) in missing {
-            progress.suspend(|| warn(&format!("{} \"{key}\" not found.", field.trim_end_matches('s'))));
-        }
+        let missing: Vec<String> = missing.map(|(key, _)| key.clone()).collect();
 
         let patch = change(&object["metadata"][field], &changes, args.overwrite);
         let Some(patch) = patch.map_err(|why| CliError::new(format!("{display}: {why}")))? else {
-            return Ok((resource, object, format!("not {set}")));
+            return Ok((resource, object, format!("not {set}"), missing));
         };
         let done = if patch.values().all(Value::is_null) { removed } else { set };
         let mut body = json!({"metadata": {field: patch}});
@@ -135,20 +133,24 @@ async fn run(args: LabelArgs, field: &str, set: &str, removed: &str, global: &Gl
 
         let path = resource.path_of(&object);
         let after = args.trial.patch_by(client.as_ref(), &path, &object, (MERGE_PATCH, &body), "label").await?;
-        Ok((resource, after, done.to_owned()))
+        Ok((resource, after, done.to_owned(), missing))
     };
 
     let mut outcomes = Outcomes::new(args.trial, global.output());
-    together::run(found, together::of_one_kind, work, |changed| {
-        progress.suspend(|| match changed {
-            Ok((resource, after, _)) if args.list => {
-                // For a single object, scripts expect only the pairs.
-                let head = (!is_one).then(|| format!("# {}", resource.display(text::name(&after))));
-                let lines = head.into_iter().chain(text::pairs(&after["metadata"][field], "="));
-                print(&lines.map(|line| format!("{line}\n")).collect::<String>())
+    together::run(found, pace, work, |changed: Result<(Resource, Value, String, Vec<String>), CliError>| {
+        progress.suspend(|| {
+            let Some((resource, after, done, missing)) = outcomes.had(changed)? else { return Ok(()) };
+            for key in missing {
+                warn(&format!("{} \"{key}\" not found.", field.trim_end_matches('s')));
             }
-            Ok((resource, after, done)) => outcomes.done(&resource, after, &done),
-            Err(error) => outcomes.failed(error),
+            if !args.list {
+                return outcomes.done(&resource, after, &done);
+            }
+
+            // For a single object, scripts expect only the pairs.
+            let head = (!is_one).then(|| format!("# {}", resource.display(text::name(&after))));
+            let lines = head.into_iter().chain(text::pairs(&after["metadata"][field], "="));
+            print(&lines.map(|line| format!("{line}\n")).collect::<String>())
         })
     })
     .await?;

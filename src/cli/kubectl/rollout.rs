@@ -23,7 +23,7 @@ use status::status_of;
 use crate::discovery::{Resource, Resources, select_each, with_type};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// How often `status` looks for crashed pods.
 const TROUBLE_POLL: Duration = Duration::from_millis(500);
@@ -158,11 +158,11 @@ pub async fn run(args: RolloutArgs, global: &Global) -> Result<(), CliError> {
         let (resource, object) = found?;
         one(&client, &resource, &object, &args.command, global, &progress).await
     };
-    let prints_meanwhile = matches!(args.command, RolloutCommand::Status { .. });
-    let are_alike = |one: &_, other: &_| !prints_meanwhile && together::of_one_kind(one, other);
+    // `status` prints while it waits.
+    let pace = if is_status { Pace::OneByOne } else { Pace::of(&targets) };
 
     let mut outcomes = Outcomes::new(Trial::default(), global.output());
-    together::run(found, are_alike, work, |done| {
+    together::run(found, pace, work, |done| {
         progress.suspend(|| done.and_then(|text| print(&text)).or_else(|error| outcomes.failed(error)))
     })
     .await?;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use crate::discovery::{Resource, Resources, select_each};
 use crate::manifest::{DryRun, Filename};
 use crate::outcome::{Outcomes, Trial};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// Polling interval for the replica count. The subresource cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -87,8 +87,8 @@ pub async fn run(args: ScaleArgs, global: &Global) -> Result<(), CliError> {
     };
     let mut outcomes = Outcomes::new(args.trial, global.output());
     // With `--timeout`, one workload is scaled before the next begins, as in kubectl.
-    let are_alike = |one: &_, other: &_| args.timeout == 0 && together::of_one_kind(one, other);
-    together::run(found, are_alike, work, |scaled| {
+    let pace = if args.timeout == 0 { Pace::of(&targets) } else { Pace::OneByOne };
+    together::run(found, pace, work, |scaled| {
         progress.suspend(|| match scaled {
             Ok(display) => println(&format!("{display} scaled{}", args.trial.dry_run.remark())),
             Err(error) => outcomes.failed(error),

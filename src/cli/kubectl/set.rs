@@ -15,7 +15,7 @@ use crate::create::rights::Subjects;
 use crate::discovery::{Resource, Resources, select, select_each};
 use crate::manifest::Filename;
 use crate::outcome::{Outcomes, Trial, order_after, pod_spec_path, within};
-use crate::together;
+use crate::together::{self, Pace};
 
 /// Arguments of `phalanx set`.
 #[derive(Args, Clone, Debug)]
@@ -256,11 +256,12 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
         }
     };
     let mut outcomes = Outcomes::new(place.trial, global.output());
-    let found = match &mut server {
-        None => place.files.local(&what)?,
+    let (found, pace) = match &mut server {
+        None => (place.files.local(&what)?, Pace::OneByOne),
         Some((client, resources)) => {
             let targets = place.files.targets(&what, resources, client, global)?;
-            select_each(client, Some(&client.namespace), &targets, &place.selector, "", place.all).await?
+            let found = select_each(client, Some(&client.namespace), &targets, &place.selector, "", place.all).await?;
+            (found, Pace::of(&targets))
         }
     };
     let client = server.as_ref().map(|(client, _)| client);
@@ -282,7 +283,7 @@ pub async fn run(args: SetArgs, global: &Global) -> Result<(), CliError> {
         let after = place.trial.patch_by(client, &path, &object, (STRATEGIC_PATCH, &patch), "set").await?;
         Ok((resource, after))
     };
-    together::run(found, together::of_one_kind, work, |changed| match changed {
+    together::run(found, pace, work, |changed| match changed {
         Ok((resource, after)) => outcomes.done(&resource, after, done),
         Err(error) => outcomes.failed(error),
     })

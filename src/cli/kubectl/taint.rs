@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::discovery::{Resource, Resources, select_each};
 use crate::outcome::{Outcomes, Trial};
-use crate::together;
+use crate::together::{self, Pace};
 
 const EFFECTS: [&str; 3] = ["NoSchedule", "PreferNoSchedule", "NoExecute"];
 /// Maximum number of attempts when an update conflicts.
@@ -71,7 +71,7 @@ pub async fn run(args: TaintArgs, global: &Global) -> Result<(), CliError> {
     };
 
     let mut outcomes = Outcomes::new(args.trial, global.output());
-    together::run(found, together::of_one_kind, work, |changed| match changed {
+    together::run(found, Pace::of(&targets), work, |changed| match changed {
         Ok((resource, after)) => outcomes.done(&resource, after, done),
         Err(error) => outcomes.failed(error),
     })
