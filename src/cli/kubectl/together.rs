@@ -97,7 +97,7 @@ fn resource(item: &impl Item) -> Option<&Resource> {
 fn naming(error: CliError, objects: &[String]) -> CliError {
     match error {
         CliError::Message(_) | CliError::Unreachable { .. } if objects.len() > 1 => {
-            CliError::new(format!("{error}\nThere is no result for {}", objects.join(", ")))
+            CliError::new(format!("{error}; there is no result for {}", objects.join(", ")))
         }
         other => other,
     }
@@ -173,7 +173,7 @@ mod tests {
         let items = (0..2 * AT_ONCE).map(|number| item("Pod", number)).collect();
         let error = run(items, Pace::Batches, work, report).await.unwrap_err();
 
-        assert_eq!(error.to_string(), "lost 1\nThere is no result for pod/1, pod/3");
+        assert_eq!(error.to_string(), "lost 1; there is no result for pod/1, pod/3");
         assert_eq!(reported, Vec::from_iter(0..AT_ONCE));
         assert_eq!(done.get(), AT_ONCE);
     }
