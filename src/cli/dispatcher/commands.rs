@@ -309,7 +309,7 @@ enum Setting {
     /// A multi-threaded runtime; logs only with `-v`.
     Client,
     /// A single-threaded runtime.
-    #[cfg_attr(not(feature = "demo"), allow(dead_code))]
+    #[cfg_attr(not(any(feature = "demo", feature = "kubectl")), allow(dead_code))]
     Small,
 }
 
@@ -319,6 +319,9 @@ impl Command {
             Self::Server(server::ServerArgs { command: None, .. }) | Self::Agent(_) => Setting::Member,
             #[cfg(feature = "demo")]
             Self::DemoServer(_) => Setting::Small,
+            // With more threads, one would wait for the socket and wake another for each message.
+            #[cfg(feature = "kubectl")]
+            Self::Exec(_) | Self::Attach(_) | Self::Cp(_) => Setting::Small,
             _ => Setting::Client,
         }
     }

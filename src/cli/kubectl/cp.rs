@@ -3,20 +3,19 @@
 //! The container is untrusted: only regular files and directories are extracted, and only below the destination. Links,
 //! devices and paths with `..` are skipped with a warning.
 
-use std::io::{self, Read, Write};
+use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Component, Path, PathBuf};
 
 use clap::Args;
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::{CliError, Global};
-use tokio::io::{AsyncWrite, sink};
-use tokio::net::unix::pipe;
-use tokio_util::io::InspectWriter;
+use tokio::io::{AsyncWrite, DuplexStream, duplex, sink};
+use tokio_util::io::{InspectWriter, SyncIoBridge};
 
 use crate::exec::pod_name;
 use crate::pod;
-use crate::session::{self, Wanted};
+use crate::session::{self, READ_BYTES, Wanted};
 
 /// Maximum number of bytes of the container's standard error to show.
 const COMPLAINT_BYTES_MAX: usize = 2_000;
@@ -83,7 +82,7 @@ impl Place<'_> {
     async fn run(
         &self,
         command: &[&str],
-        stdin: Option<pipe::Receiver>,
+        stdin: Option<DuplexStream>,
         stdout: &mut (dyn AsyncWrite + Send + Unpin),
     ) -> Result<(), CliError> {
         let command: Vec<String> = command.iter().map(|word| (*word).to_owned()).collect();
@@ -148,9 +147,9 @@ async fn upload(place: &Place<'_>, from: &Path, to: &str, is_plain: bool) -> Res
         (false, Some((directory, name))) => (directory, name.to_owned()),
         (false, None) => (".", to.to_owned()),
     };
-    let (archive, into) = io::pipe()?;
+    let (archive, into) = duplex(READ_BYTES);
+    let into = BufWriter::with_capacity(READ_BYTES, SyncIoBridge::new(into));
     let packing = phalanx_sys::spawn_blocking(move || pack(&from, &name, into));
-    let archive = pipe::Receiver::from_owned_fd(archive.into())?;
     let plain: &[&str] = if is_plain { &["--no-same-permissions", "--no-same-owner"] } else { &[] };
     let command = [&["tar"][..], plain, &["-xmf", "-", "-C", directory][..]].concat();
     let ran = place.run(&command, Some(archive), &mut sink()).await;
@@ -186,10 +185,10 @@ async fn download(place: &Place<'_>, from: &str, to: &Path, mut tries_left: i64)
     let from = from.trim_end_matches('/').to_owned();
     let name = from.rsplit('/').next().unwrap_or_default().to_owned();
     let to = if to.is_dir() { to.join(&name) } else { to.to_owned() };
-    let (archive, into) = io::pipe()?;
+    let (archive, mut into) = duplex(READ_BYTES);
+    let archive = BufReader::with_capacity(READ_BYTES, SyncIoBridge::new(archive));
     let prefix = PathBuf::from(from.trim_start_matches('/'));
     let unpacking = phalanx_sys::spawn_blocking(move || unpack(archive, &prefix, &to));
-    let mut into = pipe::Sender::from_owned_fd(into.into())?;
     let mut here_bytes = 0;
     let ran = loop {
         let command = pack_there(&from, here_bytes);
@@ -234,8 +233,10 @@ fn unpack(archive: impl Read, prefix: &Path, to: &Path) -> io::Result<Vec<String
             if let Some(directory) = target.parent().filter(|directory| !directory.as_os_str().is_empty()) {
                 std::fs::create_dir_all(directory)?;
             }
-            let mut file = std::fs::File::create(&target)?;
+            let capacity = entry.size().min(READ_BYTES as u64) as usize;
+            let mut file = BufWriter::with_capacity(capacity, std::fs::File::create(&target)?);
             io::copy(&mut entry, &mut file)?;
+            let file = file.into_inner()?;
             if let Ok(mode) = entry.header().mode() {
                 use std::os::unix::fs::PermissionsExt;
                 file.set_permissions(std::fs::Permissions::from_mode(mode & MODE_MASK))?;
