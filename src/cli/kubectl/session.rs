@@ -3,10 +3,9 @@
 //!
 //! The terminal leaves raw mode however the command ends.
 use std::io::IsTerminal;
-use std::os::fd::AsFd;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use futures::{SinkExt, Stream, StreamExt, TryStreamExt};
+use futures::{SinkExt, StreamExt};
 use phalanx_cli_base::client::ApiClient;
 use phalanx_cli_base::error::warn;
 use phalanx_cli_base::{CliError, text};
@@ -55,12 +54,12 @@ pub async fn run(
     client: &ApiClient,
     path: &str,
     stdin: Option<impl AsyncRead + Unpin>,
-    stdout: impl AsyncWrite + Unpin,
-    stderr: impl AsyncWrite + Unpin,
+    mut stdout: impl AsyncWrite + Unpin,
+    mut stderr: impl AsyncWrite + Unpin,
     tty: bool,
 ) -> Result<i32, CliError> {
     let connection = client.websocket(path).await?;
-    let (mut to, from) = connection.into_stream().split();
+    let (mut to, mut from) = connection.into_stream().split();
     let mut resized = signal(SignalKind::window_change())?;
     let up = async {
         let mut buffer = BytesMut::new();
@@ -95,55 +94,35 @@ pub async fn run(
             };
         }
     };
-    let messages = from
-        .map_err(|why| CliError::new(format!("{BROKE_OFF}: {why}")))
-        .map_ok(|message| if message.is_binary() { message.into_data() } else { Bytes::new() });
+    let down = async {
+        while let Some(message) = from.next().await {
+            let message = message.map_err(|why| CliError::new(format!("{BROKE_OFF}: {why}")))?;
+            if !message.is_binary() {
+                continue;
+            }
+            let bytes = message.into_data();
+            let Some((channel, bytes)) = bytes.split_first() else { continue };
+            match Channel::of(*channel) {
+                Some(Channel::Stdout) => {
+                    stdout.write_all(bytes).await?;
+                    stdout.flush().await?;
+                }
+                Some(Channel::Stderr) => {
+                    stderr.write_all(bytes).await?;
+                    stderr.flush().await?;
+                }
+                Some(Channel::Status) => return exit_code(&serde_json::from_slice(bytes)?),
+                _ => {}
+            }
+        }
+        Err(CliError::new(BROKE_OFF))
+    };
     let sending: Result<i32, CliError> = tokio::select! {
-        ended = receive(messages, stdout, stderr) => return ended,
+        ended = down => return ended,
         failed = up => failed,
         silent = client.falls_silent() => Err(silent),
     };
     sending
-}
-
-/// Writes the output in the order of its arrival, and returns the exit code.
-async fn receive(
-    mut messages: impl Stream<Item = Result<Bytes, CliError>> + Unpin,
-    mut stdout: impl AsyncWrite + Unpin,
-    mut stderr: impl AsyncWrite + Unpin,
-) -> Result<i32, CliError> {
-    let mut needs_flush = false;
-    loop {
-        // The next message is decrypted while the previous one is written.
-        let message = tokio::select! {
-            biased;
-            message = messages.next() => message.unwrap_or_else(|| Err(CliError::new(BROKE_OFF))),
-            flushed = stdout.flush(), if needs_flush => {
-                flushed?;
-                needs_flush = false;
-                continue;
-            }
-        };
-        if let Ok([channel, output @ ..]) = message.as_deref()
-            && *channel == Channel::Stdout as u8
-        {
-            stdout.write_all(output).await?;
-            needs_flush = true;
-            continue;
-        }
-
-        stdout.flush().await?;
-        let message = message?;
-        let Some((channel, bytes)) = message.split_first() else { continue };
-        match Channel::of(*channel) {
-            Some(Channel::Stderr) => {
-                stderr.write_all(bytes).await?;
-                stderr.flush().await?;
-            }
-            Some(Channel::Status) => return exit_code(&serde_json::from_slice(bytes)?),
-            _ => {}
-        }
-    }
 }
 
 fn exit_code(status: &Value) -> Result<i32, CliError> {
@@ -171,12 +150,10 @@ fn window() -> Option<Bytes> {
 /// See [`run`]. A non-zero exit code becomes [`CliError::Exit`].
 pub async fn interactive(client: &ApiClient, path: &str, wanted: &Wanted) -> Result<(), CliError> {
     let stdin = wanted.stdin.then(tokio::io::stdin);
-    // Rust's own stdout buffers lines, which costs each message a second write and a flush.
-    let stdout = tokio::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
     let terminal = if wanted.tty { Some(RawTerminal::begin()?) } else { None };
     let (mut terminate, mut hang_up) = (signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
     let ended = tokio::select! {
-        ended = run(client, path, stdin, stdout, tokio::io::stderr(), wanted.tty) => ended,
+        ended = run(client, path, stdin, tokio::io::stdout(), tokio::io::stderr(), wanted.tty) => ended,
         _ = terminate.recv() => Err(CliError::Exit(128 + 15)),
         _ = hang_up.recv() => Err(CliError::Exit(128 + 1)),
     };
@@ -215,42 +192,7 @@ impl Drop for RawTerminal {
 
 #[cfg(test)]
 mod tests {
-    use futures::stream;
-    use tokio::io::{BufWriter, sink};
-
     use super::*;
-
-    fn messages(all: &[&'static [u8]]) -> impl Stream<Item = Result<Bytes, CliError>> + Unpin {
-        stream::iter(all).map(|message| Ok(Bytes::from_static(message)))
-    }
-
-    #[tokio::test]
-    async fn all_output_is_written_however_the_session_ends() {
-        for (last, code) in [(&b"\x03{\"status\":\"Success\"}"[..], Some(0)), (b"\x01", None)] {
-            let (mut stdout, mut stderr) = (BufWriter::new(Vec::new()), BufWriter::new(Vec::new()));
-            let all = [b"\x01one", &b""[..], b"\x02oops", b"\x01two", last];
-
-            assert_eq!(receive(messages(&all), &mut stdout, &mut stderr).await.ok(), code);
-            assert_eq!((stdout.into_inner(), stderr.into_inner()), (b"onetwo".to_vec(), b"oops".to_vec()));
-        }
-    }
-
-    #[tokio::test]
-    async fn a_prompt_is_shown_and_a_closed_pipe_is_noticed_while_the_command_is_silent() {
-        let prompt = || messages(&[b"\x01$ "]).chain(stream::pending());
-        let (stdout, mut terminal) = tokio::io::duplex(64);
-        let mut stdout = BufWriter::new(stdout);
-
-        let mut shown = [0; 2];
-        tokio::select! {
-            ended = receive(prompt(), &mut stdout, sink()) => panic!("{ended:?}"),
-            read = terminal.read_exact(&mut shown) => assert_eq!(read.ok(), Some(2)),
-        }
-        assert_eq!(&shown, b"$ ");
-
-        drop(terminal);
-        assert!(matches!(receive(prompt(), &mut stdout, sink()).await, Err(CliError::BrokenPipe)));
-    }
 
     #[test]
     fn the_request_path_contains_all_command_parameters() {
