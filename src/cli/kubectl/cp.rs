@@ -172,7 +172,9 @@ fn pack(from: &Path, name: &str, into: impl Write) -> io::Result<()> {
 
 /// Returns the command that archives a remote path, skipping the bytes already received.
 fn pack_there(path: &str, here_bytes: usize) -> [String; 5] {
-    let rest = format!("tar -cf - -- \"$1\" | tail -c +{}", here_bytes + 1);
+    // A pipeline has the exit code of `tail`, and not every shell has `pipefail`. So tar's leaves by descriptor 4.
+    let pipeline = format!("{{ tar -cf - -- \"$1\"; echo $? >&4; }} | tail -c +{} >&3", here_bytes + 1);
+    let rest = format!("exec 3>&1; code=$({{ {pipeline}; }} 4>&1) && exit \"$code\"");
     // `--` keeps a name that starts with a dash from being read as an option.
     let command = if here_bytes == 0 { ["tar", "-cf", "-", "--", path] } else { ["sh", "-c", &rest, "tar", path] };
     command.map(str::to_owned)
@@ -300,6 +302,16 @@ mod tests {
         let whole = packed(0);
         for here_bytes in [1, 700, whole.len()] {
             assert_eq!(packed(here_bytes), whole[here_bytes..], "{here_bytes}");
+        }
+    }
+
+    #[test]
+    fn a_resumed_copy_fails_if_tar_does() {
+        let dir = tempfile::tempdir().expect("tempdir");
+        for here_bytes in [0, 700] {
+            let [program, args @ ..] = pack_there("missing", here_bytes);
+            let ran = std::process::Command::new(program).args(args).current_dir(dir.path()).output().expect("run");
+            assert!(!ran.status.success(), "{here_bytes}: {ran:?}");
         }
     }
 
