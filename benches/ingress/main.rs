@@ -3,18 +3,20 @@
 //!
 //! This program takes the place of the node, and starts itself as the data plane, sandbox included. All proxies forward
 //! to one nginx. It needs nginx, haproxy, wrk, h2load, coredns and dnsperf.
+mod cpu;
 mod memory;
 mod peers;
 mod site;
+mod turns;
 mod visitors;
 
-use std::collections::BTreeMap;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::process::Command;
 
 use self::peers::{FILES, LARGE, Peer, Workspace};
 use self::site::{HOST, Site};
+use self::turns::{OURS, Turns};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -22,8 +24,6 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// The contestants take turns this often, and each one's median counts.
-const ROUNDS: usize = 5;
 const PARTS: [&str; 6] = ["requests", "http2", "handshakes", "crowd", "memory", "dns"];
 
 fn main() -> Result<()> {
@@ -40,9 +40,9 @@ fn main() -> Result<()> {
     for part in parts {
         let site = || Site::start(&workspace, backend.http);
         match part.as_str() {
-            "requests" | "http2" | "handshakes" | "crowd" => proxies(&part, &workspace, &site()?, backend.http)?,
+            "requests" | "http2" | "handshakes" | "crowd" => proxies(&part, &workspace, &site()?, &backend)?,
             "memory" => memory::measure(site)?,
-            "dns" => dns(&workspace, &site()?)?,
+            "dns" => dns(&workspace, &site()?, &backend)?,
             "serve" => serve(&site()?, backend.http)?,
             _ => return Err(format!("{part} is neither serve nor one of {}", PARTS.join(", ")).into()),
         }
@@ -50,23 +50,28 @@ fn main() -> Result<()> {
     Ok(())
 }
 
-fn proxies(part: &str, workspace: &Workspace, site: &Site, backend: SocketAddr) -> Result<()> {
-    let peers = [workspace.nginx(backend)?, workspace.haproxy(backend)?];
+fn proxies(part: &str, workspace: &Workspace, site: &Site, backend: &Peer) -> Result<()> {
+    let peers = [workspace.nginx(backend.http)?, workspace.haproxy(backend.http)?];
     let all = |address: fn(&Peer) -> SocketAddr, ours| {
-        Vec::from_iter(peers.iter().map(|peer| (peer.name, address(peer))).chain([("phalanx", ours)]))
+        Vec::from_iter(peers.iter().map(|peer| (peer.name, address(peer))).chain([(OURS, ours)]))
     };
     let plain = all(|peer| peer.http, site.http);
     let secure = all(|peer| peer.https, site.https);
 
     match part {
-        "handshakes" => compare("new TLS connections per second", &secure, visitors::handshakes),
-        "crowd" => compare("1 s divided by the p99 beside 1,000 slow visitors", &secure, visitors::beside_a_crowd),
+        "handshakes" => compare("new TLS connections per second", &secure, backend, visitors::handshakes),
+        "crowd" => {
+            let turns = Turns::take(&secure, backend, visitors::beside_a_crowd)?;
+            turns.print_figures("1 s divided by the p99 beside 1,000 slow visitors");
+            Ok(())
+        }
         "http2" => FILES.iter().try_for_each(|(name, _)| {
-            compare(&format!("HTTP/2 requests per second, {name}"), &secure, |address| h2load(address, name))
+            compare(&format!("HTTP/2 requests per second, {name}"), &secure, backend, |address| h2load(address, name))
         }),
         _ => [("http", plain), ("https", secure)].iter().try_for_each(|(scheme, all)| {
             FILES.iter().try_for_each(|(name, _)| {
-                compare(&format!("{scheme} requests per second, {name}"), all, |address| wrk(scheme, address, name))
+                let what = format!("{scheme} requests per second, {name}");
+                compare(&what, all, backend, |address| wrk(scheme, address, name))
             })
         }),
     }
@@ -99,11 +104,11 @@ fn connections(file: &str) -> &'static str {
     if file == LARGE { "-c8" } else { "-c64" }
 }
 
-fn dns(workspace: &Workspace, site: &Site) -> Result<()> {
+fn dns(workspace: &Workspace, site: &Site, backend: &Peer) -> Result<()> {
     let coredns = workspace.coredns()?;
     let queries = workspace.write("queries", "web.default.svc.cluster.local A\n")?;
 
-    compare("DNS queries per second", &[(coredns.name, coredns.http), ("phalanx", site.dns)], |address| {
+    compare("DNS queries per second", &[(coredns.name, coredns.http), (OURS, site.dns)], backend, |address| {
         let mut dnsperf = Command::new("dnsperf");
         dnsperf.args(["-s", &address.ip().to_string(), "-p", &address.port().to_string()]);
         dnsperf.args(["-l", "2", "-c", "4", "-q", "50", "-d"]).arg(&queries);
@@ -111,24 +116,16 @@ fn dns(workspace: &Workspace, site: &Site) -> Result<()> {
     })
 }
 
-/// Prints each contestant's median rate, and ours against the best of the others.
-fn compare(what: &str, all: &[(&str, SocketAddr)], rate: impl Fn(SocketAddr) -> Result<f64>) -> Result<()> {
-    let mut rates: BTreeMap<&str, Vec<f64>> = BTreeMap::new();
-    for _ in 0..ROUNDS {
-        for (name, address) in all {
-            rates.entry(name).or_default().push(rate(*address)?);
-        }
-    }
-
-    let mut medians = BTreeMap::new();
-    for (name, mut rates) in rates {
-        rates.sort_by(f64::total_cmp);
-        println!("{what}, {name}: {:.0} ({:.0} to {:.0})", rates[ROUNDS / 2], rates[0], rates[ROUNDS - 1]);
-        medians.insert(name, rates[ROUNDS / 2]);
-    }
-
-    let ours = medians.remove("phalanx").unwrap_or_default();
-    println!("{what}, against the fastest peer: {:.2}", ours / medians.into_values().fold(0.0, f64::max));
+/// Prints each contestant's rate and CPU time, and ours against the best of the others.
+fn compare(
+    what: &str,
+    all: &[(&str, SocketAddr)],
+    backend: &Peer,
+    rate: impl Fn(SocketAddr) -> Result<f64>,
+) -> Result<()> {
+    let turns = Turns::take(all, backend, rate)?;
+    turns.print_figures(what);
+    turns.print_cpu(what);
     Ok(())
 }
 

@@ -34,6 +34,12 @@ pub struct Peer {
     child: Child,
 }
 
+impl Peer {
+    pub fn pid(&self) -> i32 {
+        self.child.id().cast_signed()
+    }
+}
+
 impl Drop for Peer {
     fn drop(&mut self) {
         // SIGKILL would leave nginx's workers behind.

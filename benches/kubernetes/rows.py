@@ -47,6 +47,7 @@ def table(sizes: Sizes) -> list[Row]:
         rows += [
             Row(f"{kind}.create", f"{title}: creates per second", ""),
             Row(f"{kind}.cpu", f"{title}: CPU time per create", "ms"),
+            Row(f"{kind}.generator", f"{title}: the same of the load generator, with its setup", "ms"),
             Row(f"{kind}.patch", f"{title}: patches per second", ""),
             Row(f"{kind}.get", f"{title}: gets per second", ""),
             Row(f"{kind}.list", f"{title}: list of {sizes.objects[kind]:,}, p50", "ms"),
@@ -56,6 +57,7 @@ def table(sizes: Sizes) -> list[Row]:
     return rows + [
         Row("operator.create", "An operator's ConfigMaps: creates per second", ""),
         Row("operator.cpu", "An operator's ConfigMaps: CPU time per create", "ms"),
+        Row("operator.generator", "An operator's ConfigMaps: the same of the load generator, with its setup", "ms"),
         Row("operator.get", "An operator's ConfigMaps: gets per second", ""),
         Row("operator.get.cpu", "An operator's ConfigMaps: CPU time per get", "ms"),
         Row("scheduling", f"Pods created and bound per second, {sizes.scheduled_pods:,} on {sizes.nodes:,} nodes", ""),

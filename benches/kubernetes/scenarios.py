@@ -67,8 +67,8 @@ class Turn:
     def requests(self, kind: str, plane: ControlPlane) -> Results:
         count = self.sizes.objects[kind]
         self.load(plane, kind, "create", min(count, WARM_UP_OBJECTS), namespace="default")
-        results: Results = {}
-        results[f"{kind}.create"], results[f"{kind}.cpu"] = self.rate_and_cpu_ms(plane, kind, "create", count)
+        creates, cpu_ms, generator_ms = self.rate_and_cpu_ms(plane, kind, "create", count)
+        results = {f"{kind}.create": creates, f"{kind}.cpu": cpu_ms, f"{kind}.generator": generator_ms}
         for request in ("get", "patch", "list", "cached-list", "event"):
             if f"{kind}.{request}" in self.wanted:
                 row = self.load(plane, kind, request, count)
@@ -82,9 +82,10 @@ class Turn:
         for request in ("operator-create", "operator-get"):
             self.load(plane, kind, request, min(count, WARM_UP_OBJECTS), namespace="default")
 
-        creates, create_ms = self.rate_and_cpu_ms(plane, kind, "operator-create", count)
-        gets, get_ms = self.rate_and_cpu_ms(plane, kind, "operator-get", count)
-        return {"operator.create": creates, "operator.cpu": create_ms, "operator.get": gets, "operator.get.cpu": get_ms}
+        creates, create_ms, generator_ms = self.rate_and_cpu_ms(plane, kind, "operator-create", count)
+        gets, get_ms, _ = self.rate_and_cpu_ms(plane, kind, "operator-get", count)
+        results = {"operator.create": creates, "operator.cpu": create_ms, "operator.generator": generator_ms}
+        return results | {"operator.get": gets, "operator.get.cpu": get_ms}
 
     def scheduling(self, plane: ControlPlane) -> Results:
         count = self.sizes.scheduled_pods
@@ -125,12 +126,13 @@ class Turn:
         assert len(placed) == count and set(placed) <= names, f"expected exactly {count} pods, all on the added nodes"
         return seconds
 
-    def rate_and_cpu_ms(self, plane: ControlPlane, kind: str, request: str, count: int) -> tuple[float, float]:
-        """Returns the requests per second, and the CPU time of each, including the work that follows it."""
+    def rate_and_cpu_ms(self, plane: ControlPlane, kind: str, request: str, count: int) -> tuple[float, float, float]:
+        """Returns the requests per second, the CPU time of each with the work that follows it, and the generator's."""
         usage.settle()
-        before = usage.cpu_seconds()
+        before, exited_before = usage.cpu_seconds(), usage.exited_cpu_seconds()
         row = self.load(plane, kind, request, count)
-        return row["per_second"], (usage.settle() - before) * 1e3 / row["count"]
+        generator = usage.exited_cpu_seconds() - exited_before
+        return row["per_second"], (usage.settle() - before) * 1e3 / row["count"], generator * 1e3 / row["count"]
 
     def load(
         self, plane: ControlPlane, kind: str, request: str, count: int, *flags: str, namespace: str = NAMESPACE

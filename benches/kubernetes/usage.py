@@ -1,6 +1,7 @@
 """The CPU time and memory of a contestant: all processes of the PID namespace, except init and this script."""
 
 import os
+import resource
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -14,6 +15,12 @@ SETTLE_SECONDS_MAX = 120
 def cpu_seconds() -> float:
     # This is the ID that clock_getcpuclockid(3) returns. The times in /proc have a resolution of only 10 ms.
     return _total(lambda pid: time.clock_gettime(~pid << 3 | 2))
+
+
+def exited_cpu_seconds() -> float:
+    """Returns the CPU time of this script's children that have exited, such as the load generator."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return children.ru_utime + children.ru_stime
 
 
 def memory_bytes(field: str) -> float:
