@@ -258,11 +258,11 @@ impl Singleton {
     }
 
     fn feed(&mut self, event: Event, ctx: &mut Ctx<Self>) {
-        let actions = self.core.on_event(event, self.epoch.elapsed());
-        for action in actions {
+        // One reading, or a deadline that passes in between would be neither handled nor awaited.
+        let now = self.epoch.elapsed();
+        for action in self.core.on_event(event, now) {
             self.apply(action, ctx);
         }
-        let now = self.epoch.elapsed();
         if let Some(running) = &self.subtree {
             let at = self.core.kill_at().map(|at| later(self.epoch, at));
             running.deadline.send_if_modified(|deadline| std::mem::replace(deadline, at) != at);
