@@ -133,19 +133,26 @@ fn spawn_allowances_match_actual_counts() {
     assert_eq!(counted.collect::<Vec<(&str, usize)>>(), listed.collect::<Vec<_>>(), "update `SPAWNS`");
 }
 
-/// Cargo's test autodiscovery is off: a suite that `tests/main.rs` does not declare would never run.
+/// Cargo's test autodiscovery is off: a file that neither its parent module nor a manifest declares would never run.
 #[test]
 fn every_test_file_belongs_to_a_test_binary() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    walk(root, &root.join("tests"), &mut sources);
-    let main = std::fs::read_to_string(root.join("tests/main.rs")).expect("the root of the test binary");
+    walk(root, root, &mut sources);
+    let text_of = |path: String| sources.iter().find(|source| source.path == path).map(|source| &source.text);
 
-    let files = sources.iter().filter_map(|source| source.path.strip_prefix("tests/")?.strip_suffix(".rs"));
-    let modules = files.map(|file| file.trim_end_matches("/mod").trim_end_matches("/main"));
-    let suites = modules.filter(|name| !name.contains('/') && !["main", "tidy"].contains(name));
-    let lost = suites.filter(|name| !main.contains(&format!("\nmod {name};")));
-    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "tests/main.rs does not declare these modules");
+    let is_lost = |path: &&str| {
+        let module = path.trim_end_matches(".rs").trim_end_matches("/mod").trim_end_matches("/main");
+        let Some((folder, name)) = module.rsplit_once('/').filter(|(_, name)| *name != "tests") else { return false };
+        let parent = [".rs", "/mod.rs", "/main.rs"].into_iter().find_map(|file| text_of(format!("{folder}{file}")));
+        let manifest = text_of(format!("{}{MANIFEST}", folder.trim_end_matches("tests")));
+
+        parent.is_some_and(|text| !text.contains(&format!("mod {name};")))
+            && manifest.is_none_or(|text| !text.contains(&format!("name = \"{name}\"")))
+    };
+    let paths = sources.iter().map(|source| source.path.as_str());
+    let lost = paths.filter(|path| path.contains("tests/") && path.ends_with(".rs")).filter(is_lost);
+    assert_eq!(lost.collect::<Vec<_>>(), Vec::<&str>::new(), "no module declares these files");
 }
 
 fn walk(root: &Path, folder: &Path, sources: &mut Vec<Source>) {

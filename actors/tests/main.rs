@@ -11,5 +11,6 @@ mod otp_supervisor;
 mod panics;
 mod remote_pid;
 mod runtime;
+mod singleton;
 mod support;
 mod testkit;

@@ -29,6 +29,8 @@ struct Rows {
     cut: BTreeSet<&'static str>,
     /// The one-way delay of requests and replies.
     delay: Duration,
+    /// How long a release blocks the candidate's thread.
+    stall: Duration,
     /// The most recently revoked token.
     revoked: watch::Sender<u64>,
 }
@@ -81,6 +83,10 @@ impl Lease for Candidate {
     }
     fn release(&self, token: u64) {
         let mut rows = self.1.0.lock();
+        if !rows.stall.is_zero() {
+            // The first poll moves the clock.
+            let _ = tokio::time::advance(rows.stall).now_or_never();
+        }
         if rows.holder == Some((self.0, token)) && !rows.cut.contains(self.0) {
             rows.holder = None;
         }
@@ -275,6 +281,20 @@ fn stand_down_returns_after_the_singleton_stops_and_another_node_takes_over() {
 }
 
 #[test]
+fn a_deadline_that_passes_while_the_thread_is_stalled_is_not_forgotten() {
+    explore(0..4, |sim| async move {
+        let (table, stage) = (Table::default(), Stage::default());
+        let a = node(&sim, "a", &table, &stage).await;
+        sim.settle().await;
+
+        table.0.lock().stall = TTL;
+        candidate(&a).ask(StandDown(TTL / 2)).await.expect("answered");
+        sim.advance(10 * TTL).await;
+        assert_eq!(stage.now(), Some(("a", 2)));
+    });
+}
+
+#[test]
 fn standing_down_forever_ends_candidacy_but_keeps_the_candidate_alive() {
     explore(0..4, |sim| async move {
         let (table, stage) = (Table::default(), Stage::default());
@@ -311,7 +331,7 @@ fn a_lease_shorter_than_the_stop_timeout_is_a_clear_error() {
     struct Short;
     impl Lease for Short {
         fn acquire(&self) -> BoxFuture<'static, Result<Grant, LeaseError>> {
-            async { Ok(Grant { token: 1, ttl: STOP }) }.boxed()
+            tokio::time::sleep(MARGIN).map(|()| Ok(Grant { token: 1, ttl: STOP })).boxed()
         }
         fn renew(&self, _: u64) -> BoxFuture<'static, Result<Grant, LeaseError>> {
             self.acquire()
