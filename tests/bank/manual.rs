@@ -38,6 +38,8 @@ const PRINTED_PAYMENT: Payment = Payment { from: 0, to: 1, cents: 500 };
 const REPEATED_KEYS: usize = 50;
 /// How often the long form hits each member with each fault.
 const ROUNDS: usize = 3;
+/// How often all members crash together.
+const BLACKOUTS: u64 = 20;
 
 const CURRENT: Program = Program::Test("bank::manual::member_process");
 
@@ -72,6 +74,25 @@ async fn the_examples_are_right_on_postgresql() {
 #[ignore = "release-check bank"]
 async fn the_examples_are_right_whichever_member_is_hit() {
     on_both_storages(async |store| judge(store, CURRENT, hit_all, &[]).await).await;
+}
+
+#[tokio::test]
+#[ignore = "release-check bank"]
+async fn all_members_start_again_after_each_blackout() {
+    on_both_storages(async |store| {
+        let Some(members) = Members::on_machines(store, CURRENT).await else { return };
+        let office = Office::open(members).await;
+
+        for blackout in 1..=BLACKOUTS {
+            // This sets an alarm, which is due at the next start.
+            office.pay(Payment { cents: 1, ..PRINTED_PAYMENT }).await;
+            office.members.set_clocks_ahead(Duration::from_hours(48 * blackout));
+            office.members.crash_all();
+            office.members.until_all_serve().await;
+            office.issue_invoice().await;
+        }
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -26,6 +26,8 @@ use crate::hosts::world::World;
 
 /// How long a client waits before it also tries another member. Each further attempt waits that much longer.
 pub const GIVE_UP_AFTER: Duration = Duration::from_millis(500);
+/// Many times the timeout of a call, so a member that takes longer hangs.
+const SILENCE_MAX: Duration = Duration::from_secs(90);
 
 pub enum Store {
     BuiltIn,
@@ -138,8 +140,11 @@ impl Members {
     pub async fn until_all_serve(&self) {
         for member in self.all() {
             // Both programs have this request.
-            let serves = async || self.request_at::<u64>(member, Request::Balance(0)).await;
-            POLLER.until_async("the member serves", serves).await;
+            let serves = async || {
+                let answer = timeout(SILENCE_MAX, self.request_at::<u64>(member, Request::Balance(0))).await;
+                answer.unwrap_or_else(|_| panic!("m{member} has accepted a request, and does not answer"))
+            };
+            POLLER.until_async(&format!("m{member} serves"), serves).await;
         }
     }
 
@@ -234,7 +239,10 @@ impl Members {
 
 impl Drop for Members {
     fn drop(&mut self) {
-        for process in self.processes.get_mut() {
+        for (member, process) in self.processes.get_mut().iter_mut().enumerate() {
+            if let Ok(Some(status)) = process.try_wait() {
+                eprintln!("m{member} had ended with {status}");
+            }
             let _ = process.kill();
             reap(process);
         }

@@ -1,5 +1,6 @@
 //! Configures an embedded member, and starts it: finds its cluster, starts its node, and waits until it is ready.
 
+use std::convert::Infallible;
 use std::fs::{File, TryLockError};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -64,7 +65,8 @@ pub struct MemberBuilder {
 }
 
 /// What a starting member is waiting for.
-pub(super) struct Progress(Mutex<(String, Instant)>);
+#[derive(Default)]
+pub(super) struct Progress(Mutex<String>);
 
 impl MemberBuilder {
     /// Applies the fields of `settings` that are set. Later calls override earlier ones.
@@ -234,12 +236,14 @@ impl MemberBuilder {
 
 impl Progress {
     pub fn waiting_for(&self, what: String) {
-        let mut progress = self.0.lock();
-        if progress.1.elapsed() >= LOG_EVERY {
-            tracing::warn!("the member is not ready; waiting for {what}");
-            progress.1 = Instant::now();
+        *self.0.lock() = what;
+    }
+
+    async fn log_regularly(&self) -> Infallible {
+        loop {
+            sleep(LOG_EVERY).await;
+            tracing::warn!("the member is not ready; waiting for {}", self.0.lock());
         }
-        progress.0 = what;
     }
 }
 
@@ -251,7 +255,7 @@ async fn start_until_ready(
     left: Duration,
     placement: &Placement,
 ) -> Result<Member, MemberError> {
-    let progress = Progress(Mutex::new((String::new(), Instant::now())));
+    let progress = Progress::default();
     let started = async {
         let (member, voters) = start(settings, app, placement, &progress).await?;
         let ready = async {
@@ -275,9 +279,11 @@ async fn start_until_ready(
         Ok(member)
     };
 
-    let timed_out =
-        || MemberError::TimedOut { after: settings.start_timeout, waiting_for: progress.0.lock().0.clone() };
-    timeout(left, Box::pin(started)).await.unwrap_or_else(|_| Err(timed_out()))
+    let timed_out = || MemberError::TimedOut { after: settings.start_timeout, waiting_for: progress.0.lock().clone() };
+    tokio::select! {
+        started = timeout(left, Box::pin(started)) => started.unwrap_or_else(|_| Err(timed_out())),
+        never = progress.log_regularly() => match never {},
+    }
 }
 
 /// Starts the node and its app. Also returns the names of the listed peers, if this member has founded the cluster.
@@ -287,6 +293,7 @@ async fn start(
     placement: &Placement,
     progress: &Progress,
 ) -> Result<(Member, Vec<String>), MemberError> {
+    progress.waiting_for("its peers".into());
     let actors = Actors::default();
     let registry = TaskRegistry::new();
     app.register_tasks(&registry, &actors);
@@ -319,6 +326,7 @@ async fn start(
         }
     };
 
+    progress.waiting_for("its actors to start".into());
     let unfinished = Unfinished::new(node.handle().transport());
     let installed = async {
         if node.handle().server().is_some() {
