@@ -147,8 +147,9 @@ fn every_test_file_belongs_to_a_test_binary() {
         let parent = [".rs", "/mod.rs", "/main.rs"].into_iter().find_map(|file| text_of(format!("{folder}{file}")));
         let manifest = text_of(format!("{}{MANIFEST}", folder.trim_end_matches("tests")));
 
-        parent.is_some_and(|text| !text.contains(&format!("mod {name};")))
-            && manifest.is_none_or(|text| !text.contains(&format!("name = \"{name}\"")))
+        let declares = |line: &str| line.ends_with(&format!("mod {name};")) && !line.contains("//");
+        parent.is_some_and(|text| !text.lines().any(declares))
+            && manifest.is_none_or(|text| !text.contains(&format!("[[test]]\nname = \"{name}\"\n\n")))
     };
     let paths = sources.iter().map(|source| source.path.as_str());
     let lost = paths.filter(|path| path.contains("tests/") && path.ends_with(".rs")).filter(is_lost);
