@@ -8,7 +8,7 @@ use super::Check;
 use super::builds::{last_release, rebuild_auction, release_at, released_examples};
 use crate::dist::{binary_for, is_installed};
 use crate::one_build::artifacts;
-use crate::{Missing, Result, ignored, output, root, run, target_dir, workspace};
+use crate::{Missing, Result, cargo, ignored, output, root, run, target_dir, workspace};
 
 /// The slow checks of `tests/programs/` by part. All others belong to the part `programs`.
 const SLOW_PROGRAMS: [(&str, &[&str]); 7] = [
@@ -111,6 +111,7 @@ pub fn costs(check: &mut Check) -> Result {
         let script = root().join("benches").join(directory).join("run");
         check.report.step(name, || run(Command::new(&script).arg("--phalanx").arg(&binary)));
     }
+    check.report.step("library", || run(&mut cargo("bench --locked --package phalanx --bench library")));
     Ok(())
 }
 
