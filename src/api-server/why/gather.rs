@@ -6,11 +6,12 @@
 mod classes;
 pub mod observe;
 mod replication;
+pub mod round;
 pub mod survey;
 mod ties;
 mod waits;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 
 use async_trait::async_trait;
@@ -60,17 +61,7 @@ pub trait Api: Sync {
 /// # Errors
 /// Returns the API's error if the object does not exist, or if the user may not read it or its pods.
 pub async fn ask<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
-    let mut facts = ask_ignoring_load(api, path).await?;
-    if facts.object["kind"] == "Ingress" {
-        facts.reported = overloads::findings(&overloads::fetch(api).await, &facts);
-    }
-    Ok(facts)
-}
-
-/// Like [`ask`], without an Ingress's refusals. Any visitor can cause those, so they must not fail a release.
-#[doc(hidden)]
-pub async fn ask_ignoring_load<A: Api>(api: &A, path: &str) -> Result<Facts, A::Error> {
-    let mut seen = Seen { api, unseen: Vec::new() };
+    let mut seen = Seen::new(api);
     let mut facts = match api.get(path).await {
         Ok(object) => seen.gather(object).await?,
         Err(error) if A::code(&error) == Some(404) => {
@@ -94,6 +85,9 @@ pub async fn ask_ignoring_load<A: Api>(api: &A, path: &str) -> Result<Facts, A::
     facts.unseen = seen.unseen;
     // A survey omits this, because it takes a request for each node.
     reported::gather(api, &mut facts).await;
+    if facts.object["kind"] == "Ingress" {
+        facts.reported = overloads::findings(&overloads::fetch(api).await, &facts);
+    }
     Ok(facts)
 }
 
@@ -108,11 +102,21 @@ struct ClusterStatus {
 struct Seen<'a, A> {
     api: &'a A,
     unseen: Vec<String>,
+    /// The Services among which those of a workload were searched, by namespace.
+    services: HashMap<String, Vec<Value>>,
 }
 
-impl<A: Api> Seen<'_, A> {
+impl<'a, A: Api> Seen<'a, A> {
+    fn new(api: &'a A) -> Self {
+        Self { api, unseen: Vec::new(), services: HashMap::new() }
+    }
+
     async fn gather(&mut self, object: Value) -> Result<Facts, A::Error> {
-        let mut facts = Facts { now: Timestamp::now(), pods: self.pods(&object).await?, ..Facts::default() };
+        self.complete(object, Facts::default()).await
+    }
+
+    async fn complete(&mut self, object: Value, known: Facts) -> Result<Facts, A::Error> {
+        let mut facts = Facts { now: Timestamp::now(), pods: self.pods(&object).await?, ..known };
         let troubled: Vec<&Value> = match str_at(&object, "/kind") {
             "Pod" => vec![&object],
             "Node" | "PersistentVolumeClaim" => Vec::new(),
@@ -288,6 +292,8 @@ impl<A: Api> Seen<'_, A> {
                 }
                 return Ok(());
             }
+            // A `Round` has kept what another Ingress of the namespace needed.
+            "Ingress" if facts.others.contains_key("Service") => return Ok(()),
             "Ingress" => return self.behind_ingress(object, facts).await,
             "PersistentVolumeClaim" => return self.behind_claim(object, facts).await,
             "CronJob" => ("Job", format!("/apis/batch/v1{within}/jobs")),

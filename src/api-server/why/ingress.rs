@@ -89,7 +89,8 @@ fn closed_by_neighbor(object: &Value, facts: &Facts) -> Option<Finding> {
     let classes = facts.others("IngressClass")?;
     own_class(object, classes)?;
 
-    let mut neighbors = facts.others("Ingress")?.iter().filter(|other| name(other) != name(object));
+    let mut neighbors =
+        facts.others("Ingress")?.iter().filter(|other| name(other) != name(object) && overlaps(object, other, true));
     let neighbor = neighbors
         .find(|other| unmet(other, classes, &[]).iter().any(|unmet| overlaps(object, other, unmet.is_host_wide)))?;
     let neighbor = name(neighbor);

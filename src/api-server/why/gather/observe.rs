@@ -3,6 +3,7 @@
 //! A report that is missing or malformed is recorded in [`Observed::gap`], and never counts as an open port.
 
 use std::cmp::Reverse;
+use std::collections::hash_map::Entry;
 
 use futures::future::join_all;
 use phalanx_api::meta;
@@ -11,7 +12,7 @@ use phalanx_sys::percent;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Api, SEARCHED_MAX, Seen, items, within};
+use super::{Api, Seen, items, within};
 use crate::facts::{Facts, Finding, is_ready, is_responsive};
 use crate::ports::{self, Observed, Route, Target};
 use crate::service::{self, from_ingress, selects};
@@ -33,30 +34,6 @@ pub enum Reachability {
     Fails(Vec<String>),
     /// The nodes could not be asked, for this reason.
     Unknown(String),
-}
-
-/// Asks the nodes whether the pod, workload or Service at `path` listens on the ports to which traffic is sent.
-///
-/// # Errors
-/// The object or its pods cannot be read.
-pub async fn reachability<A: Api>(api: &A, path: &str) -> Result<Reachability, A::Error> {
-    reachability_except(api, path, &[]).await
-}
-
-/// Like [`reachability`], but accepts that another Service still has the `taken` ports.
-///
-/// # Errors
-/// The object or its pods cannot be read.
-pub async fn reachability_except<A: Api>(api: &A, path: &str, taken: &[u16]) -> Result<Reachability, A::Error> {
-    let seen = Seen { api, unseen: Vec::new() };
-    let object = api.get(path).await?;
-    let mut facts = Facts { pods: seen.pods(&object).await?, object, ..Facts::default() };
-
-    facts.observed = seen.observe(&facts).await;
-    for failed in facts.observed.failed_binds.values_mut() {
-        failed.retain(|bind| bind.error != BindError::Taken || !taken.contains(&bind.socket.address.port()));
-    }
-    Ok(verdict(&facts))
 }
 
 /// Whether a pod has a TCP listener that others can reach. `None` if that is unknown.
@@ -100,7 +77,17 @@ fn verdict(facts: &Facts) -> Reachability {
 }
 
 impl<A: Api> Seen<'_, A> {
-    pub(super) async fn observe(&self, facts: &Facts) -> Observed {
+    pub(super) async fn reachability(&mut self, object: Value, taken: &[u16]) -> Result<Reachability, A::Error> {
+        let mut facts = Facts { pods: self.pods(&object).await?, object, ..Facts::default() };
+
+        facts.observed = self.observe(&facts).await;
+        for failed in facts.observed.failed_binds.values_mut() {
+            failed.retain(|bind| bind.error != BindError::Taken || !taken.contains(&bind.socket.address.port()));
+        }
+        Ok(verdict(&facts))
+    }
+
+    pub(super) async fn observe(&mut self, facts: &Facts) -> Observed {
         let mut observed = Observed::default();
         let pods = match self.routes(facts, &mut observed).await {
             Ok(pods) => pods,
@@ -133,7 +120,7 @@ impl<A: Api> Seen<'_, A> {
     }
 
     /// Finds the routes of the object, and returns the pods to ask about.
-    async fn routes(&self, facts: &Facts, observed: &mut Observed) -> Result<Vec<Value>, A::Error> {
+    async fn routes(&mut self, facts: &Facts, observed: &mut Observed) -> Result<Vec<Value>, A::Error> {
         let object = &facts.object;
         let kind = str_at(object, "/kind");
         let own = if kind == "Pod" { std::slice::from_ref(object) } else { facts.pods.as_slice() };
@@ -160,13 +147,19 @@ impl<A: Api> Seen<'_, A> {
         Ok(pods)
     }
 
-    async fn selecting(&self, pods: &[Value]) -> Result<Vec<Route>, A::Error> {
+    async fn selecting(&mut self, pods: &[Value]) -> Result<Vec<Route>, A::Error> {
         let Some(pod) = pods.iter().find(|pod| is_serving(pod)) else { return Ok(Vec::new()) };
-        let path = format!("/api/v1{}/services?limit={SEARCHED_MAX}", within(text::namespace(pod)));
+        let namespace = text::namespace(pod);
+        let services = match self.services.entry(namespace.to_owned()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let list = self.api.get(&format!("/api/v1{}/services", within(namespace))).await?;
+                unknown.insert(items(&list, "Service"))
+            }
+        };
 
-        let mut services = items(&self.api.get(&path).await?, "Service");
-        services.retain(|service| pods.iter().any(|pod| selects(service, pod)));
-        Ok(services.into_iter().filter_map(route).collect())
+        let selecting = services.iter().filter(|service| pods.iter().any(|pod| selects(service, pod)));
+        Ok(selecting.cloned().filter_map(route).collect())
     }
 }
 

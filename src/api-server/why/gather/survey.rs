@@ -1,6 +1,6 @@
 //! Finds what is broken in a namespace or a cluster: lists its objects, and diagnoses those that `suspects` selects.
 //!
-//! The number of requests and their sizes are bounded. Whatever a bound leaves out is listed in `Facts::unseen`.
+//! The number of listed and of diagnosed objects is bounded. Whatever a bound leaves out is listed in `Facts::unseen`.
 
 use futures::future::join_all;
 use jiff::Timestamp;
@@ -34,7 +34,7 @@ const KINDS: [(&str, &str); 9] = [
 /// # Errors
 /// The namespace does not exist, or its pods cannot be listed.
 pub async fn survey<A: Api>(api: &A, namespace: Option<&str>) -> Result<Facts, A::Error> {
-    let mut seen = Seen { api, unseen: Vec::new() };
+    let mut seen = Seen::new(api);
     let mut facts = Facts { object: json!({"kind": "Cluster"}), now: Timestamp::now(), ..Facts::default() };
 
     if let Some(name) = namespace {
@@ -128,7 +128,7 @@ impl<A: Api> Seen<'_, A> {
 }
 
 async fn diagnose<A: Api>(api: &A, object: &Value) -> Result<Facts, A::Error> {
-    let mut seen = Seen { api, unseen: Vec::new() };
+    let mut seen = Seen::new(api);
     let facts = seen.gather(object.clone()).await?;
     // The actors of all nodes are checked at once.
     Ok(Facts { unseen: seen.unseen, actors: None, ..facts })

@@ -1,11 +1,13 @@
 //! Whole diagnoses against a fake server: what nodes observe, the list of a namespace's problems, and rollbacks.
 
+use std::sync::mpsc;
+
 use async_trait::async_trait;
 use futures::FutureExt;
 use phalanx_api::reports::{BindError, FailedBind, PodPorts, Protocol, Socket};
 use serde_json::{Value, json};
 
-use crate::{Api, Reachability, ask, failing_pods, lines, reachability, survey};
+use crate::{Api, Reachability, Round, ask, failing_pods, lines, survey};
 
 const SERVICE: &str = "/api/v1/namespaces/shop/services/web";
 const DEPLOYMENT: &str = "/apis/apps/v1/namespaces/shop/deployments/web";
@@ -51,7 +53,7 @@ impl Server {
     }
 
     fn reachability(&self) -> Reachability {
-        reachability(self, SERVICE).now_or_never().unwrap().unwrap()
+        Round::new(self).reachability(&self.0[SERVICE], &[]).now_or_never().unwrap().unwrap()
     }
 
     fn problems(&self) -> Vec<String> {
@@ -78,6 +80,27 @@ impl Api for Server {
     }
 }
 
+/// Sends the path of each request.
+struct Recorded(Server, mpsc::Sender<String>);
+
+#[async_trait]
+impl Api for Recorded {
+    type Error = u16;
+
+    async fn get(&self, path: &str) -> Result<Value, u16> {
+        self.1.send(path.to_owned()).unwrap();
+        self.0.get(path).await
+    }
+
+    async fn text(&self, path: &str) -> Result<String, u16> {
+        self.0.text(path).await
+    }
+
+    fn code(error: &u16) -> Option<u16> {
+        Server::code(error)
+    }
+}
+
 fn tcp(address: &str) -> Socket {
     Socket { protocol: Protocol::Tcp, address: address.parse().unwrap() }
 }
@@ -88,6 +111,29 @@ fn pod(number: usize, status: Value) -> Value {
         "ownerReferences": [{"kind": "ReplicaSet", "name": "web-h", "controller": true}],
     });
     json!({"metadata": metadata, "spec": {"nodeName": "n1"}, "status": status})
+}
+
+#[test]
+fn a_round_lists_the_services_of_a_namespace_once_for_its_workloads_and_once_for_its_ingresses() {
+    let (requests, paths) = mpsc::channel();
+    let server = Server::new(&["0.0.0.0:8000"]).with("/api/v1/namespaces/empty/services", json!({"items": []}));
+    let api = Recorded(server, requests);
+    let mut round = Round::new(&api);
+
+    for _ in 0..3 {
+        let reachability = round.reachability(&api.0.0[DEPLOYMENT], &[]).now_or_never().unwrap();
+        assert_eq!(reachability, Ok(Reachability::Answers));
+
+        for (namespace, service, exists) in [("shop", "web", true), ("empty", "web", false), ("shop", "cart", false)] {
+            let spec = json!({"defaultBackend": {"service": {"name": service, "port": {"number": 80}}}});
+            let ingress =
+                json!({"kind": "Ingress", "metadata": {"name": service, "namespace": namespace}, "spec": spec});
+
+            let problems = round.problems_of_ingress(&ingress).now_or_never().unwrap().unwrap().join(" ");
+            assert_eq!(problems.contains("there is no Service"), !exists, "{namespace}/{service}: {problems}");
+        }
+    }
+    assert_eq!(paths.try_iter().filter(|path| path == "/api/v1/namespaces/shop/services").count(), 2);
 }
 
 #[test]

@@ -17,7 +17,7 @@ use phalanx_cli_base::progress::Progress;
 use phalanx_cli_base::text::{harmless, list_at, query, str_at};
 use phalanx_pods::completion::COMPLETED_TASKS;
 use phalanx_pods::exits::{Cause, Exit};
-use phalanx_why::{Reachability, named};
+use phalanx_why::{Reachability, Round, named};
 use serde_json::Value;
 
 use super::attempt::Attempt;
@@ -275,10 +275,11 @@ impl<'a> Release<'a> {
             }
         }
 
+        let mut round = Round::new(self.client);
         for (index, part) in self.workloads.iter_mut().enumerate() {
             let is_other_starting = starting.iter().any(|other| *other != index);
             let moment = Moment { elapsed, now: Timestamp::now(), is_other_starting };
-            part.verdict = part.observe(self.client, moment, &self.passing_ports).await?;
+            part.verdict = part.observe(self.client, &mut round, moment, &self.passing_ports).await?;
         }
         Ok(())
     }
@@ -287,6 +288,7 @@ impl<'a> Release<'a> {
         // A route to a workload that is on hold may lead nowhere on purpose.
         let is_strict = self.workloads.iter().all(|part| part.verdict == Verdict::Up);
 
+        let mut round = Round::new(self.client);
         for part in &mut self.routes {
             let object = self.client.get(&part.path).await?;
             let is_covered = self.workloads.iter().any(|workload| verdict::selects(&object, &workload.seen.object));
@@ -296,9 +298,7 @@ impl<'a> Release<'a> {
             let no_address = || vec!["It has no address yet.".to_owned()];
 
             part.seen.reachability = if object["kind"] == "Ingress" {
-                let facts = phalanx_why::ask_ignoring_load(self.client, &part.path).await?;
-                let problems: Vec<String> =
-                    phalanx_why::explain(&facts).iter().map(|told| told.finding.says()).collect();
+                let problems = round.problems_of_ingress(&object).await?;
                 match problems.is_empty() {
                     true if lacks_address => Reachability::Silent(no_address()),
                     true => Reachability::Answers,
@@ -314,7 +314,7 @@ impl<'a> Release<'a> {
             } else if is_covered {
                 Reachability::Answers
             } else {
-                phalanx_why::reachability(self.client, &part.path).await?
+                round.reachability(&object, &[]).await?
             };
 
             part.seen.object = object;
@@ -357,6 +357,7 @@ impl Part {
     async fn observe(
         &mut self,
         client: &ApiClient,
+        round: &mut Round<'_, ApiClient>,
         moment: Moment,
         passing_ports: &[u16],
     ) -> Result<Verdict, CliError> {
@@ -395,7 +396,7 @@ impl Part {
         };
         let sockets = sockets_of_unready(client, &pods).await.unwrap_or_default();
         let reachability = match object["kind"] != "Job" && pods.new.iter().any(is_ready) {
-            true => phalanx_why::reachability_except(client, &self.path, passing_ports).await?,
+            true => round.reachability(&object, passing_ports).await?,
             false => Reachability::Answers,
         };
 
