@@ -253,8 +253,8 @@ pub async fn run(args: DeleteArgs, global: &Global) -> Result<(), CliError> {
     if args.wait && !args.force && args.dry_run == DryRun::None {
         let all = async {
             for (d, uid) in &going {
-                progress.set(format!("Waiting until {} is gone", d.resource.display(&d.name)));
-                until_gone(&client, d, uid.as_deref()).await?;
+                let announce = || progress.set(format!("Waiting until {} is gone", d.resource.display(&d.name)));
+                until_gone(&client, d, uid.as_deref(), announce).await?;
             }
             Ok(())
         };
@@ -366,14 +366,14 @@ fn is_gone(answer: &Value) -> bool {
 pub(crate) async fn remove(client: &ApiClient, intent: &Intent, options: &Value) -> Result<(), CliError> {
     let (resource, namespace, name) = (intent.resource.clone(), intent.namespace.clone(), intent.name.clone());
     match client.delete(&intent.path(), options).await {
-        Ok(answer) => until_gone(client, &Selected { resource, namespace, name }, uid(&answer).as_deref()).await,
+        Ok(answer) => until_gone(client, &Selected { resource, namespace, name }, uid(&answer).as_deref(), || {}).await,
         Err(error) if error.is_not_found() => Ok(()),
         Err(error) => Err(error),
     }
 }
 
-/// Waits until the object is gone or has been replaced by another of the same name.
-async fn until_gone(client: &ApiClient, d: &Selected, uid: Option<&str>) -> Result<(), CliError> {
+/// Waits until the object is gone or has been replaced by another of the same name. Calls `announce` if it is not yet.
+async fn until_gone(client: &ApiClient, d: &Selected, uid: Option<&str>, announce: impl Fn()) -> Result<(), CliError> {
     let (path, objects) = (d.resource.path(&d.namespace, &d.name), d.resource.list_path(Some(&d.namespace)));
     let is_another = |now: &Value| uid.is_some_and(|uid| text::str_at(now, "/metadata/uid") != uid);
     let named = format!("metadata.name={}", d.name);
@@ -382,6 +382,7 @@ async fn until_gone(client: &ApiClient, d: &Selected, uid: Option<&str>) -> Resu
         if client.find(&path).await?.as_ref().is_none_or(is_another) {
             return Ok(());
         }
+        announce();
         let (now, version) = client.listed(&objects, &d.name).await?;
         if now.as_ref().is_none_or(is_another) {
             return Ok(());
@@ -444,7 +445,7 @@ mod tests {
             crate::tests::compacted_server(json!({"metadata": {"name": "a", "uid": "1", "resourceVersion": "5"}}));
         let resource = crate::discovery::tests::some().resolve("po").expect("pods").clone();
         let pod = Selected { resource, namespace: "default".to_owned(), name: "a".to_owned() };
-        until_gone(&client, &pod, Some("1")).await.expect("gone");
+        until_gone(&client, &pod, Some("1"), || {}).await.expect("gone");
     }
 
     #[test]
