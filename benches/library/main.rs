@@ -20,6 +20,9 @@ use self::timings::Timings;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 
+/// The sizes take turns, and the best time of each call counts, because a shared machine has slow minutes.
+const ROUNDS: usize = 3;
+
 #[derive(Parser)]
 struct Arguments {
     #[arg(long, default_value_t = 1)]
@@ -32,8 +35,11 @@ struct Arguments {
 #[tokio::main]
 async fn main() -> Result<ExitCode> {
     let Arguments { seed, .. } = Arguments::parse();
-    let usual = measure(&Inputs::generate(seed, 1)).await?;
-    let large = measure(&Inputs::generate(seed, 10)).await?;
+    let (mut usual, mut large) = (Timings::default(), Timings::default());
+    for _ in 0..ROUNDS {
+        usual = measure(&Inputs::generate(seed, 1)).await?.best_of(&usual);
+        large = measure(&Inputs::generate(seed, 10)).await?.best_of(&large);
+    }
 
     let rows = usual.compare(large);
     println!("Seed {seed}\n\n| | Usual | Ten times | Growth |\n|---|--:|--:|--:|");

@@ -62,6 +62,13 @@ impl Timings {
         Ok(())
     }
 
+    pub fn best_of(mut self, earlier: &Self) -> Self {
+        for ((.., time), (.., before)) in self.0.iter_mut().zip(&earlier.0) {
+            *time = (*time).min(*before);
+        }
+        self
+    }
+
     /// Returns the rows that grow too fast, and then the others from the slowest on.
     pub fn compare(self, large: Self) -> Vec<Row> {
         let pairs = self.0.into_iter().zip(large.0);
