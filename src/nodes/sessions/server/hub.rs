@@ -18,11 +18,11 @@ use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::journal::Journal;
-use super::rounds::{Rounds, Urgency};
+use super::rounds::{Change, Rounds, Urgency};
 use crate::feed::Frame;
 use crate::feed::packing::Frames;
 use phalanx_api::{Kind, Status, meta};
-use phalanx_network::objects::{FOLLOWED, Followed, OUT_OF_SERVICE, ObjectKey};
+use phalanx_network::objects::{FOLLOWED, Followed, ObjectKey};
 use phalanx_objects::{ObjectEvent, ObjectWatch, Registry, WatchOptions};
 use phalanx_store::Leadership;
 
@@ -270,22 +270,18 @@ impl Shared {
 
     /// Encodes an event for the journal, and records which pods it makes ready.
     fn prepare(&self, row: &Followed, event: ObjectEvent) -> Result<Option<Update>, Status> {
-        let is_new = matches!(event, ObjectEvent::Added(_));
-        let (object, exists) = match event {
-            ObjectEvent::Added(object) | ObjectEvent::Modified(object) => (object, true),
-            ObjectEvent::Deleted(object) => (object, false),
+        let (object, change) = match event {
+            ObjectEvent::Added(object) => (object, Change::Added),
+            ObjectEvent::Modified(object) => (object, Change::Modified),
+            ObjectEvent::Deleted(object) => (object, Change::Deleted),
             ObjectEvent::Bookmark(_) => return Ok(None),
             ObjectEvent::Error(status) => return Err(status),
         };
         let Some(key) = ObjectKey::of(row.kind, &object) else { return Ok(None) };
         let revision = meta::resource_version(&object).unwrap_or_default();
+        let exists = change != Change::Deleted;
         let frame = exists.then(|| Frame::Applied { kind: row.kind.to_owned(), object: row.reduce(&object) }.encode());
-        let urgency = match row.kind {
-            "Node" if exists && !is_proven_dead(&object) => Urgency::LiveNode,
-            "Ingress" => Urgency::Ingress,
-            "Namespace" | "Service" | "EndpointSlice" if is_new => Urgency::Addition,
-            _ => Urgency::Prompt,
-        };
+        let urgency = Urgency::of(row.kind, &object, change);
         let ready = if exists { ready_pods(&object) } else { Vec::new() };
 
         let mut state = self.state.lock();
@@ -398,10 +394,6 @@ fn ready_pods(slice: &Value) -> Vec<String> {
         conditions["ready"] != false && conditions["terminating"] != true
     });
     ready.filter_map(|endpoint| endpoint["targetRef"]["uid"].as_str().map(str::to_owned)).collect()
-}
-
-fn is_proven_dead(node: &Value) -> bool {
-    node["spec"]["taints"].as_array().into_iter().flatten().any(|taint| taint["key"] == OUT_OF_SERVICE)
 }
 
 /// Empties the cache when its watch ends, also by a panic or an abort. That closes the agents' streams, and they

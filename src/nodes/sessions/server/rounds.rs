@@ -3,14 +3,23 @@
 //! A round takes all changes so far, so nodes see them in the store's order, and the most urgent one decides.
 use std::time::Duration;
 
+use phalanx_network::objects::OUT_OF_SERVICE;
+use serde_json::Value;
 use tokio::time::Instant;
 
 /// The time between two rounds with Ingresses, for each Ingress that exists, and its limit. Every node rebuilds all
-/// routes for such a round, so creating them one by one would otherwise take quadratic time.
+/// routes for such a round, so creating or deleting them one by one would otherwise take quadratic time.
 const PAUSE_PER_INGRESS: Duration = Duration::from_micros(500);
 const INGRESSES_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// So many Ingresses cause no pause.
 const FEW_INGRESSES: usize = 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Change {
+    Added,
+    Modified,
+    Deleted,
+}
 
 /// How long a change can wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,8 +28,27 @@ pub(super) enum Urgency {
     /// It concerns a node that is not dead.
     LiveNode,
     Ingress,
-    /// A new Namespace, Service or EndpointSlice, as each new site has. It waits only together with an Ingress.
-    Addition,
+    /// A Namespace, Service or EndpointSlice that comes or goes with a site. It waits only together with an Ingress.
+    Companion,
+}
+
+impl Urgency {
+    pub fn of(kind: &str, object: &Value, change: Change) -> Self {
+        match (kind, change) {
+            ("Node", Change::Added | Change::Modified) if !is_proven_dead(object) => Self::LiveNode,
+            ("Ingress", _) => Self::Ingress,
+            ("Namespace" | "Service" | "EndpointSlice", Change::Added) | ("Service", Change::Deleted) => {
+                Self::Companion
+            }
+            // A slice with endpoints may be deleted because they are lost.
+            ("EndpointSlice", Change::Deleted) if object["endpoints"][0].is_null() => Self::Companion,
+            _ => Self::Prompt,
+        }
+    }
+}
+
+fn is_proven_dead(node: &Value) -> bool {
+    node["spec"]["taints"].as_array().into_iter().flatten().any(|taint| taint["key"] == OUT_OF_SERVICE)
 }
 
 /// The earliest times of the next round.
@@ -46,7 +74,7 @@ impl Rounds {
         let has_ingress = changes.clone().any(|urgency| urgency == Urgency::Ingress);
         let times = changes.map(|urgency| match urgency {
             Urgency::LiveNode => self.live_nodes_at,
-            Urgency::Ingress | Urgency::Addition if has_ingress => self.ingresses_at.max(self.prompt_at),
+            Urgency::Ingress | Urgency::Companion if has_ingress => self.ingresses_at.max(self.prompt_at),
             _ => self.prompt_at,
         });
         times.min().unwrap_or(self.prompt_at)
@@ -55,7 +83,9 @@ impl Rounds {
 
 #[cfg(test)]
 mod tests {
-    use super::Urgency::{Addition, Ingress, Prompt};
+    use serde_json::json;
+
+    use super::Urgency::{Companion, Ingress, Prompt};
     use super::*;
 
     #[test]
@@ -68,8 +98,19 @@ mod tests {
         };
 
         assert_eq!([20, 1_020, 50_000].map(|count| pause_ms(count, &[Ingress])), [0, 500, 2_000]);
-        assert_eq!(pause_ms(1_020, &[Ingress, Addition]), 500);
-        assert_eq!(pause_ms(1_020, &[Addition]), 0);
+        assert_eq!(pause_ms(1_020, &[Ingress, Companion]), 500);
+        assert_eq!(pause_ms(1_020, &[Companion]), 0);
         assert_eq!(pause_ms(1_020, &[Ingress, Prompt]), 0);
+    }
+
+    #[test]
+    fn a_deletion_is_urgent_if_it_takes_endpoints_from_a_service() {
+        let deleted = |kind, object| Urgency::of(kind, &object, Change::Deleted);
+
+        assert_eq!(deleted("Service", json!({})), Companion);
+        assert_eq!(deleted("EndpointSlice", json!({"endpoints": []})), Companion);
+        assert_eq!(deleted("EndpointSlice", json!({"endpoints": [{"addresses": ["10.0.0.1"]}]})), Prompt);
+        assert_eq!(deleted("NetworkPolicy", json!({})), Prompt);
+        assert_eq!(deleted("Node", json!({})), Prompt);
     }
 }
