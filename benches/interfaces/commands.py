@@ -127,6 +127,7 @@ WRITING = [
     both("uncordon -l phalanx.dev/simulated", "phalanx cordon -l phalanx.dev/simulated"),
     both("drain $(cat node)", f"echo {FIRST_NODE} >node", UNCORDON, grows=False),
     own("apply -f project", after="phalanx delete -f project"),
+    own("apply -f project --progress", after="phalanx delete -f project"),
     own("apply -f drafts.yaml --progress"),
     own("token create --dir $CLUSTER", grows=False),
 ]
