@@ -26,8 +26,8 @@ const REDIRECTS_MAX: usize = 10;
 const BODY_BYTES_MAX: usize = 10 * 1024;
 /// Go has no such limit. hyper needs one, and its table of headers can panic above 6,553.
 const HEADERS_MAX: usize = 6_000;
-/// Headers that Go's client always sets itself.
-const OWN_HEADERS: [&str; 4] = ["host", "content-length", "transfer-encoding", "trailer"];
+/// Headers that Go's client always writes itself.
+const OWN_HEADERS: [&str; 5] = ["host", "user-agent", "content-length", "transfer-encoding", "trailer"];
 /// The characters that are not allowed in a request's target.
 const ESCAPED: &AsciiSet = &all_except(b"!#$%&'()*+,-./:;=?@[]_~");
 /// The same for a value that is taken literally as a path.
@@ -167,17 +167,20 @@ impl Target {
         if !is_http2 && given("connection").is_none() {
             request = request.header("connection", "close");
         }
-        let agent = if self.is_hook { "kube-lifecycle/1.36" } else { "kube-probe/1.36" };
-        for (name, default) in [("user-agent", agent), ("accept", "*/*")] {
-            if given(name).is_none() {
-                request = request.header(name, default);
-            }
+        let own_agent = if self.is_hook { "kube-lifecycle/1.36" } else { "kube-probe/1.36" };
+        // Only the first agent is sent. An empty first value omits `User-Agent` or `Accept`.
+        let agent = given("user-agent").map_or(own_agent, |(_, agent)| agent);
+        if !agent.is_empty() {
+            request = request.header("user-agent", text(agent)?);
         }
+        if given("accept").is_none() {
+            request = request.header("accept", "*/*");
+        }
+        let omits_accept = given("accept").is_some_and(|(_, value)| value.is_empty());
+
         for (name, value) in &self.headers {
-            // An empty value for one of these headers omits the header.
-            let unwanted =
-                value.is_empty() && ["accept", "user-agent"].iter().any(|own| name.eq_ignore_ascii_case(own));
-            if !unwanted && !OWN_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
+            let is_omitted = omits_accept && name.eq_ignore_ascii_case("accept");
+            if !is_omitted && !OWN_HEADERS.iter().any(|own| name.eq_ignore_ascii_case(own)) {
                 let name = HeaderName::from_bytes(name.as_bytes()).map_err(error_text)?;
                 request = request.header(name, text(value)?);
             }
@@ -288,6 +291,23 @@ mod tests {
         );
         let request = target.request(true).unwrap();
         assert_eq!((request.uri().to_string(), request.headers().contains_key("host")), ("https://h:8/".into(), false));
+    }
+
+    #[test]
+    fn first_value_decides_about_accept_and_user_agent() {
+        for (name, given, sent) in [
+            ("accept", ["", "a"], &[][..]),
+            ("accept", ["a", ""], &["a", ""]),
+            ("user-agent", ["", "a"], &[]),
+            ("user-agent", ["a", "b"], &["a"]),
+        ] {
+            let headers = given.map(|value| (name.to_owned(), value.to_owned())).to_vec();
+            let target = Target { tls: false, host: "h".into(), port: 8, path: "/".into(), headers, is_hook: false };
+
+            let request = target.request(false).unwrap();
+
+            assert_eq!(Vec::from_iter(request.headers().get_all(name)), sent, "{name}: {given:?}");
+        }
     }
 
     /// The status that a probe sees if the server answers before it has been asked, and with a byte too many.
