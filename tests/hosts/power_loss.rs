@@ -304,18 +304,34 @@ fn init_containers_run_in_a_sandbox_that_the_previous_process_has_recreated() {
     world.found(1);
     world.load_busybox();
     let container = |name: &str, script: &str| json!([{"name": name, "image": "busybox", "imagePullPolicy": "Never", "command": ["sh", "-c", script]}]);
-    let spec = json!({
+    let mut spec = json!({
         "initContainers": container("init", "echo init >>/dev/shm/runs"),
         "containers": container("main", "cat /dev/shm/runs; exec sleep 7777"),
     });
+    spec["initContainers"][0]["envFrom"] = json!([{"configMapRef": {"name": "settings"}}]);
+    world.phalanx(0, &["create", "configmap", "settings"]);
     world.apply(&json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p"}, "spec": spec}).to_string());
     world.wait_for("one run", |world| world.run(0, &["logs", "p"]).stdout == b"init\n" && ready(world).len() == 1);
     let uid = world.phalanx(0, &["get", "pod", "p", "-o", "jsonpath={.metadata.uid}"]);
+    let renew_sandbox = |world: &mut World| {
+        stop(world, &[0], Signal::SIGTERM);
+        std::fs::write(world.node_dir(0).join("agent/containers").join(uid.trim()).join(".new-sandbox"), "").unwrap();
+        world.machines[0].must("kill -KILL $(pgrep -f '^sleep 7777')");
+        start_again(world, &[0], "server");
+    };
 
-    stop(&mut world, &[0], Signal::SIGTERM);
-    std::fs::write(world.node_dir(0).join("agent/containers").join(uid.trim()).join(".new-sandbox"), "").unwrap();
-    world.machines[0].must("kill -KILL $(pgrep -f '^sleep 7777')");
-    start_again(&mut world, &[0], "server");
-
+    renew_sandbox(&mut world);
     world.wait_for("two runs", |world| world.run(0, &["logs", "p"]).stdout == b"init\ninit\n");
+
+    // The init container cannot start before the next process takes over.
+    world.phalanx(0, &["delete", "configmap", "settings"]);
+    renew_sandbox(&mut world);
+    world.wait_for("a waiting init container", |world| {
+        world.phalanx(0, &["get", "pod", "p"]).contains("Init:CreateContainerConfigError")
+    });
+    stop(&mut world, &[0], Signal::SIGTERM);
+    start_again(&mut world, &[0], "server");
+    world.phalanx(0, &["create", "configmap", "settings"]);
+
+    world.wait_for("three runs", |world| world.run(0, &["logs", "p"]).stdout == b"init\ninit\ninit\n");
 }

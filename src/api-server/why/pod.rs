@@ -461,6 +461,10 @@ fn begins(pod: &Value, facts: &Facts) -> Finding {
     // Scheduling failures no longer apply, and an image may not need the pull secret.
     let harmless = ["FailedScheduling", image::UNUSABLE_SECRET];
     let counts = |event: &&Value| event["type"] == "Warning" && !harmless.contains(&str_at(event, "/reason"));
+    // Volumes and the network come before the image, so their failures are over.
+    if facts.events_of(pod).last().is_some_and(|event| event["reason"] == "Pulling") {
+        return Finding::new(format!("It is pulling an image on {node}."));
+    }
     let Some(event) = facts.events_of(pod).filter(counts).last() else {
         return Finding::new(format!("It is starting on {node}."));
     };

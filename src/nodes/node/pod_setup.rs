@@ -3,8 +3,7 @@
 //! the last container has exited.
 //!
 //! ```text
-//! image ─┐
-//! volumes ─▶ sandbox ─▶ interface ─▶ containers        each step is idempotent, and retried if it fails
+//! volumes ─▶ sandbox ─▶ interface ─▶ image ─▶ container        each step is idempotent, and retried if it fails
 //! ```
 //! Must never decide whether a container runs. Called before each container start, and by the Pod actor at the end.
 mod docker;
@@ -282,7 +281,7 @@ impl Base {
         runtime: &dyn Runtime,
         stop: &Stop,
     ) -> Result<ContainerSpec, RuntimeError> {
-        self.check_memory_limits()?;
+        // Again, because the sandbox may have ended during a long pull.
         let mut volumes = self.ready(runtime).await?;
         if !volumes.suffice_for(container) || !are_there(volumes.persistent_paths(container)).await {
             // A volume was unused, or became unavailable while the pod ran. Only containers that mount it wait.
@@ -362,6 +361,10 @@ impl Base {
             images.iter().chain([&image]).try_for_each(|image| (image.keep_for)(&dir))
         });
         kept.await.map_err(unusable)??;
+
+        // The lock keeps another container from finding a new sandbox meanwhile.
+        let _setup = self.volumes.lock().await;
+        self.renewal.container_starts().await;
         Ok(spec)
     }
 
@@ -435,13 +438,11 @@ impl Base {
         }
     }
 
-    /// Ensures that the pod's addresses are known, because container environments may use them. CNI plugins choose them
-    /// only when they attach the pod.
-    pub(crate) async fn has_addresses(base: Option<&Self>, runtime: &dyn Runtime) -> Result<(), RuntimeError> {
-        match base {
-            Some(base) if base.agent.plugins().is_some() => base.ready(runtime).await.map(drop),
-            _ => Ok(()),
-        }
+    /// Sets up the pod's volumes, sandbox and addresses. As under a kubelet, a container's environment and image come
+    /// later: CNI plugins choose the addresses, and a CSI driver may create a Secret when it mounts a volume.
+    pub(crate) async fn set_up(&self, runtime: &dyn Runtime) -> Result<(), RuntimeError> {
+        self.check_memory_limits()?;
+        self.ready(runtime).await.map(drop)
     }
 
     /// The path at which the agent can read an `emptyDir` of the pod, or `None` if there is no such volume.

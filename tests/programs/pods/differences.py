@@ -11,7 +11,7 @@ from pathlib import Path
 from comparison.values import Object
 
 from .case import Case
-from .images import PASSWD
+from .images import PASSWD, Image
 from .parts.volumes import absolute
 
 PAGE = Path(__file__).resolve().parents[3] / "docs/reference/differences.md"
@@ -60,9 +60,14 @@ def has_setting(name: str) -> Callable[[Object], object]:
     return lambda container: container.get("securityContext", {}).get(name)
 
 
+def image_of(case: Case, container: Object) -> Image:
+    """An image that does not exist counts as empty."""
+    return case.images.get(container["image"], Image({}, []))
+
+
 def relative_home(case: Case, lines: list[str]) -> list[str]:
     def has_such_user(container: Object) -> bool:
-        files = [text for layer in case.images[container["image"]].layers for text in layer.values()]
+        files = [text for layer in image_of(case, container).layers for text in layer.values()]
         return any(isinstance(text, str) and text.startswith(PASSWD) and HOMELESS.search(text) for text in files)
 
     return in_output(r"env HOME=(srv)?$", "env HOME=/", has_such_user)(case, lines)
@@ -93,7 +98,7 @@ def request_headers(case: Case, lines: list[str]) -> list[str]:
 
 def dangling_directory(case: Case, lines: list[str]) -> list[str]:
     def is_dangling(container: Object) -> bool:
-        return (container.get("workingDir") or case.images[container["image"]].config.get("WorkingDir")) == DANGLING
+        return (container.get("workingDir") or image_of(case, container).config.get("WorkingDir")) == DANGLING
 
     # The kubelet has no outcome with which the rest of the pod could be compared.
     return [] if any(map(is_dangling, case.containers)) else lines

@@ -86,6 +86,18 @@ VOLUMES = [
     case("unused-volume-of-other-type", "echo ran", volumes=[volume("v", flexVolume={"driver": "example/absent"})]),
     case("used-volume-of-missing-secret", "echo ran", volumes=[volume("v", "/v", secret={"secretName": "absent"})]),
     case(
+        "volume-comes-before-environment",
+        "echo ran",
+        envFrom=[{"secretRef": {"name": "absent"}}],
+        volumes=[volume("v", "/v", configMap={"name": "absent"})],
+    ),
+    case(
+        "volume-comes-before-image",
+        "echo ran",
+        beside=[container("other", "echo ran", image="images.example/absent:1")],
+        volumes=[volume("v", "/v", configMap={"name": "absent"})],
+    ),
+    case(
         "volume-mounted-twice",
         "echo 1 >/a/x; cat /b/x; touch /b/y; true",
         volumes=[volume("v", "/a", mount("/b", readOnly=True))],

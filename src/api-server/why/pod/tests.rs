@@ -269,6 +269,15 @@ fn earlier_scheduling_failure_is_not_blamed_after_binding() {
 }
 
 #[test]
+fn earlier_mount_failure_is_not_blamed_during_a_pull() {
+    let mount = event("FailedMount", "configmap \"conf\" not found [MissingObject]");
+    let mut pull = event("Pulling", "Pulling image \"web\"");
+    pull["type"] = json!("Normal");
+
+    assert_eq!(why(waiting("ContainerCreating", ""), &[mount, pull]), "pod/p: It is pulling an image on n1.");
+}
+
+#[test]
 fn crash_shows_exit_code_and_last_log_lines() {
     let object = crashed(json!({"exitCode": 3, "reason": "Error"}));
     assert_eq!(speakers(&object), [("c", false)]);

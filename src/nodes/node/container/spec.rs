@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Container as ContainerV1;
 use super::Slot;
 use crate::env::{self, SourceKind, Sources};
 use crate::env_files;
-use crate::pod_setup::{Base, has_own_images};
+use crate::pod_setup::has_own_images;
 use crate::sync::own_grace;
 use crate::{EventType, Fallback, tasks, unisolated, volumes};
 use phalanx_api::cause::Cause;
@@ -57,7 +57,9 @@ impl Slot {
         if let Some(known) = self.agent.assignments.find(self.uid()) {
             self.agent.services.check_policies(&known).await?;
         }
-        Base::has_addresses(self.base.as_deref(), &*self.runtime).await?;
+        if let Some(base) = &self.base {
+            base.set_up(&*self.runtime).await?;
+        }
         let facts = self.agent.facts(self.agent.pod_ips(self.uid()));
         let container = env_files::fill(container, self.base.as_deref(), &*self.runtime).await?;
         let sources = self.sources().await?;

@@ -35,6 +35,13 @@ impl Renewal {
         *self.stage.lock() = Stage::Seen;
     }
 
+    /// Records that nothing keeps a container from starting any more.
+    pub async fn container_starts(&self) {
+        if *self.stage.lock() == Stage::Seen {
+            self.enter(Stage::None).await;
+        }
+    }
+
     /// Finds or creates the sandbox of a pod whose init containers have begun.
     pub async fn create_sandbox(&self, runtime: &dyn Runtime, spec: SandboxSpec) -> Result<Sandbox, RuntimeError> {
         let is_seen = *self.stage.lock() == Stage::Seen;
@@ -44,10 +51,17 @@ impl Renewal {
         }
 
         let sandbox = runtime.create_sandbox(spec).await;
-        let is_due = was_due || sandbox.as_ref().is_ok_and(|sandbox| sandbox.created);
-        *self.stage.lock() = if is_due { Stage::Due } else { Stage::None };
-        self.record(is_due).await;
+        if was_due || sandbox.as_ref().is_ok_and(|sandbox| sandbox.created) {
+            self.enter(Stage::Due).await;
+        } else if !is_seen {
+            self.enter(Stage::None).await;
+        }
         sandbox
+    }
+
+    async fn enter(&self, stage: Stage) {
+        *self.stage.lock() = stage;
+        self.record(stage != Stage::None).await;
     }
 
     async fn record(&self, is_due: bool) {
