@@ -6,7 +6,7 @@
 //!         └─ a repeat ──────────────────▶ repeats, by due time ──┘
 //! ```
 //! Events are *similar* if they have the same object, source, type and reason, and their messages agree up to the first
-//! colon or digit. The first [`PROMPT_MAX`] are due at once. Later ones are due after a pause that grows with the time
+//! colon or digit. The first `PROMPT_MAX` are due at once. Later ones are due after a pause that grows with the time
 //! for which they have recurred, so an endless failure costs few writes. As in client-go, similar events with ever new
 //! messages are combined into one, which has the newest message.
 //!
