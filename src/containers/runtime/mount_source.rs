@@ -113,7 +113,11 @@ fn without_links(source: &Path, path: &Path) -> Option<PathBuf> {
 
 /// Opens a path without leaving `root` through `..` or a link, even during concurrent renames.
 fn beneath(root: &OwnedFd, path: &Path, flags: OFlag) -> nix::Result<OwnedFd> {
-    let resolve = ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS;
+    look_up(root, path, flags, ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS)
+}
+
+/// Repeats `openat2`, which refuses a confined path with `..` during any mount or rename on the machine.
+pub(crate) fn look_up(root: &impl AsFd, path: &Path, flags: OFlag, resolve: ResolveFlag) -> nix::Result<OwnedFd> {
     let mut found = Err(Errno::EAGAIN);
     for _ in 0..LOOKUP_TRIES {
         found = openat2(root, path, OpenHow::new().flags(flags | OFlag::O_CLOEXEC).resolve(resolve));

@@ -9,8 +9,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{Mode, OFlags, RenameFlags, ResolveFlags};
+use nix::fcntl::{OFlag, ResolveFlag};
+use rustix::fs::{Mode, OFlags, RenameFlags};
 use rustix::io::Errno;
+
+use crate::mount_source::look_up;
 
 /// The directory's name while it is being filled, and once it is complete.
 const PARTIAL: &str = ".phalanx-filling";
@@ -19,8 +22,8 @@ const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::
 
 /// Copies the directory `inside` of the container's `root` into `volume`, if that is empty.
 pub fn fill(root: &Path, inside: &Path, volume: &Path) -> io::Result<()> {
-    let source = match rustix::fs::openat2(File::open(root)?, inside, DIRECTORY, Mode::empty(), ResolveFlags::IN_ROOT) {
-        Err(Errno::NOENT | Errno::NOTDIR) => return Ok(()),
+    let source = match look_up(&File::open(root)?, inside, OFlag::O_DIRECTORY, ResolveFlag::RESOLVE_IN_ROOT) {
+        Err(nix::Error::ENOENT | nix::Error::ENOTDIR) => return Ok(()),
         source => File::from(source?),
     };
     let (partial, complete) = (volume.join(PARTIAL), volume.join(COMPLETE));

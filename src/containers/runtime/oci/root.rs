@@ -27,6 +27,7 @@ use super::copy::{copy_layers, copy_tree};
 use super::error::{Context, OciError};
 use super::shared;
 use super::wire::Shim;
+use crate::mount_source::look_up;
 use crate::{
     BlockVolume, DeviceNode, IMAGE_VOLUMES, IdRange, Isolation, MEMORY_BASES, MEMORY_PREFIX, Mount, Propagation,
 };
@@ -252,8 +253,7 @@ pub fn hold_own(
 ) -> Result<PathBuf, OciError> {
     let held = || {
         make_dir(root, inside, users.map_or(0, |users| users.ids.first))?;
-        let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC).resolve(ResolveFlag::RESOLVE_IN_ROOT);
-        let mut source = File::from(openat2(File::open(root)?, inside, how)?);
+        let mut source = File::from(look_up(&File::open(root)?, inside, OFlag::O_PATH, ResolveFlag::RESOLVE_IN_ROOT)?);
         if source.metadata()?.is_dir() {
             let copy = dir.join(IMAGE_VOLUMES).join(number.to_string());
             copy_tree(&source, &copy)?;

@@ -7,10 +7,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, ResolveFlag};
 use oci_spec::runtime::Process;
 
 use crate::User;
+use crate::mount_source::look_up;
 
 /// The size limit for reading these files. No real image has that many users.
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
@@ -34,8 +35,8 @@ pub fn read_in(root: &Path, file: &str) -> String {
 fn try_read_in(root: &Path, file: &str) -> io::Result<String> {
     // Opening a FIFO must not block.
     let flags = OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY | OFlag::O_CLOEXEC;
-    let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let file = File::from(openat2(File::open(root)?, file, how)?);
+    let resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
+    let file = File::from(look_up(&File::open(root)?, Path::new(file), flags, resolve)?);
 
     let mut bytes = Vec::new();
     if file.metadata()?.is_file() {
